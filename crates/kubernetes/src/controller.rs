@@ -1,15 +1,17 @@
-//! Runs the controller on one thread.
+//! Runs the controller. Everything except the election runs on one thread.
 //!
 //! Every replica watches Kubernetes. The holder of the Lease also runs three loops: one applies the document, one
 //! replaces instances, and one writes to Kubernetes. The loops are separate so that a changed endpoint never waits
 //! for the activation of a document, and neither waits for thousands of status updates.
 
+mod active_document;
 mod admin;
 mod document;
 mod instances;
 mod lease;
 mod metrics;
 mod referenced;
+mod secrets;
 mod store;
 mod watches;
 mod writer;
@@ -33,7 +35,7 @@ use self::{
     admin::{AdminApi, AdminOptions},
     document::DocumentSync,
     instances::InstanceSync,
-    lease::Election,
+    lease::Candidacy,
     metrics::Metrics,
     referenced::ReferencedObjects,
     store::Store,
@@ -72,7 +74,7 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
     let ControllerOptions { admin, settings, watch_namespaces, identity, status_listen } = options;
     let admin = AdminApi::new(admin)?;
     raise_open_file_limit();
-    let client = connect().await.map_err(|error| {
+    let (config, client) = connect().await.map_err(|error| {
         format!("cannot configure the Kubernetes client; set KUBECONFIG or run in a pod: {error}")
     })?;
     let metrics = Rc::new(Metrics::new().map_err(|error| format!("cannot register metrics: {error}"))?);
@@ -85,7 +87,7 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
         tasks.spawn_local(Rc::clone(&metrics).serve(listener));
     }
     let context = Rc::new(WatchContext {
-        client: client.clone(),
+        client,
         store: Store::default(),
         metrics,
         namespaces: watch_namespaces,
@@ -93,30 +95,34 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
     });
     context.watch_all_kinds(&mut tasks);
 
-    let election = Election::new(client, &settings, identity);
+    let mut candidacy = None;
     let participate = async {
         context.store.wait_for_lists().await;
         context.metrics.is_ready.set(true);
+        let started = Candidacy::start(config, settings.clone(), identity);
+        let candidacy = candidacy.insert(started.map_err(|error| format!("cannot start a thread: {error}"))?);
         loop {
             info!("waiting for the Lease");
-            let acquired_at = election.acquire().await;
+            let term = candidacy.wait_for_term().await.ok_or("the election stopped unexpectedly")?;
             info!("this replica is the leader");
             context.metrics.leader.set(1);
             tokio::select! {
                 biased;
-                () = election.hold(acquired_at) => {}
+                () = candidacy.wait_for_end(term) => {}
                 () = lead(&context, &admin, &settings) => {}
             }
             context.metrics.leader.set(0);
         }
     };
     let result = tokio::select! {
-        () = participate => Ok(()),
+        result = participate => result,
         _ = terminate.recv() => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
         _ = tasks.join_next() => Err("a background task stopped unexpectedly".to_owned()),
     };
-    election.release().await;
+    if let Some(candidacy) = candidacy {
+        candidacy.resign().await;
+    }
     result
 }
 
@@ -138,10 +144,10 @@ async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-async fn connect() -> Result<kube::Client, Box<dyn std::error::Error>> {
+async fn connect() -> Result<(kube::Config, kube::Client), Box<dyn std::error::Error>> {
     let mut config = kube::Config::infer().await?;
     config.read_timeout = Some(READ_TIMEOUT);
-    Ok(config.try_into()?)
+    Ok((config.clone(), config.try_into()?))
 }
 
 /// Keeps both systems up to date. Nothing is remembered from an earlier term, because another replica may have

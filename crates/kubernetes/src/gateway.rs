@@ -20,6 +20,7 @@ mod route_report;
 mod rules;
 mod service;
 mod sessions;
+mod shared_hosts;
 mod streams;
 
 pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owned_services};
@@ -28,7 +29,7 @@ use std::{collections::BTreeMap, hash::Hash};
 
 use self::{
     attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver,
-    instance::GatewayInstance, route_report::RouteReport,
+    instance::GatewayInstance, route_report::RouteReport, shared_hosts::SharedHosts,
 };
 use crate::{
     part::{PartBuilder, limits::RouteQuota},
@@ -60,11 +61,25 @@ pub(crate) fn translate<'a>(
     let attachments: Vec<_> =
         routes.iter().map(|route| parents.attach(builder, &mut gateways, quota, route)).collect();
 
+    let mut shared_hosts = SharedHosts::default();
+    if !builder.settings.merge_namespaces {
+        let every_port = routes.iter().any(|route| matches::has_value_regexes(&route.spec));
+        for (route, attachments) in routes.iter().zip(&attachments).filter(|(route, _)| is_http(route)) {
+            for own in attachments {
+                record_hosts(&mut shared_hosts, route, own, &gateways[own.gateway], every_port);
+            }
+        }
+    }
+    let neighbours = shared_hosts.finish();
+
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
     feedback.statuses.reserve(routes.len() + gateways.len());
     for (route, attachments) in routes.into_iter().zip(attachments) {
         let inputs = (
             route.revision,
+            neighbours.get(&route.revision).filter(|_| {
+                matches::needs_priorities(&route.spec) || matches::has_value_regexes(&route.spec)
+            }),
             attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
         );
         let parents = builder.add_unit(inputs, |builder| {
@@ -77,6 +92,7 @@ pub(crate) fn translate<'a>(
                     route,
                     &mut gateways[attachment.gateway],
                     attachment,
+                    &shared_hosts,
                 )
             };
             let parents: Vec<_> = attachments.iter().map(translate).collect();
@@ -97,6 +113,27 @@ fn is_http(route: &Object<Route>) -> bool {
     matches!(route.id.kind, Kind::HttpRoute | Kind::GrpcRoute)
 }
 
+/// Records the hosts of an attached route on the ports that have regular expressions for paths, or on `every_port`.
+fn record_hosts<'a>(
+    shared_hosts: &mut SharedHosts<'a>,
+    route: &'a Object<Route>,
+    attachment: &Attachment<'a>,
+    gateway: &GatewayInstance<'a>,
+    every_port: bool,
+) {
+    for listener in attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]) {
+        let port = gateway.ports.get(&listener.port());
+        let Some(port) =
+            port.filter(|port| (every_port || port.needs_priorities) && listener.failure().is_none())
+        else {
+            continue;
+        };
+        for host in port.route_hosts(listener, &route.spec.hostnames) {
+            shared_hosts.add(port.node_port, host, route);
+        }
+    }
+}
+
 /// Returns the state of a Gateway that affects an attached route, and that depends on Secrets, Services and other routes.
 fn attachment_inputs(attachment: &Attachment<'_>, gateways: &[GatewayInstance<'_>]) -> impl Hash + use<> {
     let GatewayInstance { listeners, ports, client_certificate, .. } = &gateways[attachment.gateway];
@@ -115,6 +152,7 @@ fn translate_for_parent<'a>(
     route: &'a Object<Route>,
     GatewayInstance { object, listeners, ports, client_certificate, .. }: &mut GatewayInstance<'a>,
     attachment: &Attachment<'a>,
+    shared_hosts: &SharedHosts<'a>,
 ) -> ParentStatus {
     let report = RouteReport::default();
     let mut resolver =
@@ -126,7 +164,7 @@ fn translate_for_parent<'a>(
         };
         resolver.report.has_running_listener = true;
         if is_http(route) {
-            http::add_routes(&mut resolver, listener, port);
+            http::add_routes(&mut resolver, listener, port, shared_hosts);
         } else {
             streams::add_destinations(&mut resolver, listener, port);
         }

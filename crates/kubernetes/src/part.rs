@@ -8,6 +8,7 @@ pub(crate) mod limits;
 pub(crate) mod names;
 pub(crate) mod values;
 
+mod active;
 mod backends;
 mod builder;
 mod cache;
@@ -18,6 +19,7 @@ mod rejections;
 mod secrets;
 mod units;
 
+pub(crate) use active::ActiveDocument;
 pub(crate) use backends::{Backend, PortSelector};
 pub(crate) use builder::{PartBuilder, RouteOutcome};
 pub use cache::TranslationCache;
@@ -25,3 +27,4 @@ pub(crate) use inherited::InheritedUdpSplits;
 pub use output::Part;
 pub use patch::patch_between;
 pub use rejections::Rejections;
+pub(crate) use secrets::{DEFERRED_SECRET, KeyPair};

@@ -52,7 +52,7 @@ pub struct Settings {
     #[arg(long, value_name = "WHICH", default_value = "allow")]
     pub external_names: ExternalNames,
     /// Let the regular expressions, TLS and client authentication of an Ingress also apply to older Ingresses of other
-    /// namespaces on the same host, as in ingress-nginx
+    /// namespaces on the same host, as in ingress-nginx. The expressions of an HTTPRoute then also precede all older prefixes
     #[arg(long)]
     pub merge_namespaces: bool,
 }

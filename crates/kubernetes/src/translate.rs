@@ -74,7 +74,7 @@ impl Translator<'_> {
         for _ in 0..ATTEMPTS_MAX {
             let translation = self.translate(&rejections);
             if rejections.record_excess_secrets(&translation.part, SECRETS_MAX)
-                || rejections.record_excess_bytes(&translation.part)
+                || rejections.measure_or_shrink(&translation.part).is_none()
             {
                 continue;
             }
@@ -87,7 +87,7 @@ impl Translator<'_> {
             let Err(problems) = document.validate() else { return Ok(translation) };
             let mut has_progress = false;
             for problem in &problems {
-                has_progress |= rejections.record_problem(&document, &problem.path, &problem.problem);
+                has_progress |= rejections.record_problem(&translation.part, &problem.path, &problem.problem);
             }
             if !has_progress {
                 return Err(problems

@@ -98,7 +98,7 @@ controller:
   # `outside-cluster` refuses the names of other namespaces' Services and Pods.
   externalNames: allow
   # Lets the regular expressions, TLS and client authentication of an Ingress also apply to older Ingresses of other namespaces on the
-  # same host, as in ingress-nginx.
+  # same host, as in ingress-nginx. The expressions of an HTTPRoute then also precede the older prefixes of other namespaces.
   mergeNamespaces: false
 
   gatewayClass:

@@ -123,7 +123,7 @@ class Installation:
     def create_gateway(self, gateway: Json) -> str:
         """Creates a Gateway and returns its address."""
         self.api.create(gateway)
-        return wait_for("the Gateway's address", lambda: self.api.get(gateway)["status"].get("addresses"))[0]["value"]
+        return wait_for("the Gateway's address", lambda: self.api.get(gateway).get("status", {}).get("addresses"))[0]["value"]
 
 
 def is_healthy(url: str) -> bool:

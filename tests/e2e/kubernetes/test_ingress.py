@@ -1,6 +1,7 @@
 """Ingresses in a cluster without the Gateway API's CRDs, with the chart's RBAC rules for a single namespace."""
 
 import base64
+import json
 import signal
 
 import pytest
@@ -132,6 +133,29 @@ def test_a_restarted_controller_catches_up_without_a_document_version(gogate, ap
         wait_for("the next Pod", lambda: app.get().pod == "after")
     load.check()
     assert gogate.document_version() == version
+
+
+def test_a_restarted_controller_keeps_the_last_valid_certificate(gogate, api, site, tls_secret):
+    tls = tls_secret("broken.test")
+    api.create(tls, broken := ingress("broken", "broken.test", "shop", tls="broken.test"))
+    site("broken.test", tls).wait_for_status(200)
+    version, controller = gogate.document_version(), gogate.leader()
+    controller.stop()
+    api.patch(tls, {"stringData": {"tls.key": "typo"}})
+    controller.start()
+    events = f"/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=involvedObject.name={broken['metadata']['name']}"
+    wait_for("the event", lambda: any("the previous certificate" in event["message"] for event in api.call("GET", events)["items"]))
+    assert (site("broken.test", tls).get().status, gogate.document_version()) == (200, version)
+
+
+def test_a_snippet_rewrites_the_path_and_a_chunked_body_gets_its_length(api, site):
+    cloud = site("cloud.test")
+    api.create(ingress("cloud", cloud.host, "shop", nginx={"server-snippet": "rewrite ^/meta /public.php?service=meta last;"}))
+    cloud.wait_for_status(200)
+    with cloud.connect() as connection:
+        connection.request("POST", "/meta?a=b", iter([b"name=", b"value"]), {"Host": cloud.host})
+        received = json.load(connection.getresponse())
+    assert (received["path"], received["headers"]["Content-Length"]) == ("/public.php?service=meta&a=b", ["10"])
 
 
 def test_the_second_replica_takes_over_when_the_leader_is_killed(gogate, api, site):

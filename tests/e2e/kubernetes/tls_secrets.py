@@ -1,4 +1,7 @@
-"""Checks that every node serves 5,000 TLS Secrets while the controller has a hard limit of 1,024 open files."""
+"""Checks that every node serves 5,000 TLS Secrets while the controller has a hard limit of 1,024 open files.
+
+It also prints how long other routes take while the Secrets are copied.
+"""
 
 import argparse
 import os
@@ -22,6 +25,7 @@ from .traffic import TIMEOUT, Site
 
 # The chart's default for `controller.ingress.listeners.https`.
 HTTPS_PORT = 10443
+CHANGE_INTERVAL_S = 5
 
 
 def tls_secret(host: str) -> Json:
@@ -45,6 +49,10 @@ def serves(node_address: str, secret: Json) -> bool:
             return response.read().startswith(b"HTTP/1.1 200 ")
 
 
+def is_served(site: Site) -> bool:
+    return site.get().status == 200
+
+
 def wait_until_served(gogate: Installation, secret: Json, seconds: float) -> None:
     for address in gogate.node_addresses:
         wait_for(f"{secret['metadata']['name']} with its certificate at {address}", partial(serves, address, secret), seconds, 0.5)
@@ -55,6 +63,7 @@ def main() -> None:
     parser.add_argument("--secrets", type=int, default=5000)
     parser.add_argument("--namespaces", type=int, default=10, help="the Secrets are divided among them (default: 10)")
     parser.add_argument("--timeout", type=int, default=600, metavar="SECONDS", help="how long to wait for a certificate (default: 600)")
+    parser.add_argument("--changes", type=int, default=10, help="the routes to add while the Secrets are copied (default: 10)")
     options = parser.parse_args()
 
     cluster = Cluster()
@@ -83,6 +92,12 @@ def main() -> None:
 
     began = time.monotonic()
     controller.start()
+    for index in range(options.changes):
+        plain, created = manifests.ingress(f"plain-{index}", f"plain-{index}.test", "shop"), time.monotonic()
+        create(namespaces[0], plain)
+        wait_for("a new route", partial(is_served, Site(gogate.ingress_address, f"plain-{index}.test")), options.timeout, 0.05)
+        print(f"{time.monotonic() - began:.0f} s after the controller started, a new route took {time.monotonic() - created:.2f} s")
+        time.sleep(CHANGE_INTERVAL_S)
     for secret in secrets:
         wait_until_served(gogate, secret, options.timeout)
     print(f"every node had served {len(secrets)} certificates {time.monotonic() - began:.0f} s after the controller started")

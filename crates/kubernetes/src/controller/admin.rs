@@ -14,15 +14,16 @@ use gogate_client::{
 };
 use gogate_config::{
     pem,
-    spec::{DocumentSpec, StreamShareSpec},
-    yaml::{self, Node, Value},
+    spec::DocumentSpec,
+    yaml::{self, Node},
 };
 use http::{Method, StatusCode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::json;
 
+use super::active_document;
 use crate::{
-    part::{InheritedUdpSplits, names::PREFIX},
+    part::{ActiveDocument, InheritedUdpSplits, names::PREFIX},
     resources::endpoints::ZonedAddresses,
 };
 
@@ -98,6 +99,24 @@ impl DocumentRefusal {
     }
 }
 
+/// The refusal of one secret or set of instances by a gateway that otherwise works.
+pub(super) struct WriteRefusal {
+    pub cause: RefusalCause,
+    pub message: String,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum RefusalCause {
+    /// Repeating the write cannot help.
+    Content,
+    /// The write can succeed once other secrets have been deleted.
+    StoreFull,
+    /// The write can succeed later, for example when the nodes have more free memory.
+    Unavailable,
+}
+
+pub(super) type WriteResult = Result<Result<(), WriteRefusal>, Error>;
+
 pub(super) type InstanceSets = HashMap<String, ZonedAddresses>;
 
 pub(super) struct AdminApi(Client);
@@ -143,10 +162,9 @@ impl AdminApi {
         reply.status.is_success().then(|| parse(&reply.body)).transpose()
     }
 
-    /// Returns whether all nodes support `prefer_zone`, `ext_authz` and more than 4,000 secrets.
-    pub async fn has_format_8(&self) -> Result<bool, Error> {
-        let cluster: serde_json::Value = self.get("/v1/cluster".into()).await?;
-        Ok(cluster["format"].as_u64().is_some_and(|format| format >= 8))
+    /// Returns the storage format, which determines the keys that a document may have.
+    pub async fn format(&self) -> Result<u64, Error> {
+        Ok(self.get::<serde_json::Value>("/v1/cluster".into()).await?["format"].as_u64().unwrap_or_default())
     }
 
     pub async fn document_version(&self) -> Result<u64, Error> {
@@ -155,35 +173,14 @@ impl AdminApi {
             .unwrap_or_default())
     }
 
-    /// Returns the names of the policies that have `shared: true`.
-    pub async fn shared_policies(&self) -> Result<BTreeSet<String>, Error> {
-        let root = self.get_yaml("/v1/config").await?;
-        let policies = root.iter().filter_map(|root| child(root, "policies")).flat_map(entries);
-        let is_shared_flag = |(key, value): (&str, &Node)| {
-            key == "shared" && value.scalar_text().is_some_and(|text| text.eq_ignore_ascii_case("true"))
-        };
-        Ok(policies
-            .filter(|(_, policy)| entries(policy).any(is_shared_flag))
-            .map(|(name, _)| name.to_owned())
-            .collect())
+    /// Returns the names of the policies that have `shared: true`, and what else the translation needs from the document.
+    pub async fn active_document(&self) -> Result<(BTreeSet<String>, ActiveDocument), Error> {
+        Ok(self.get_yaml("/v1/config").await?.as_ref().map(active_document::read).unwrap_or_default())
     }
 
     /// Returns the splits of the UDP listeners in the controller's active part.
     pub async fn udp_splits(&self) -> Result<InheritedUdpSplits, Error> {
-        let root = self.get_yaml(PART_PATH).await?;
-        let text = |node, key| child(node, key).and_then(Node::scalar_text);
-        let share = |share| StreamShareSpec {
-            service: text(share, "service").map(str::to_owned),
-            weight: text(share, "weight").and_then(|weight| weight.parse().ok()),
-        };
-        let listeners = root.iter().filter_map(|root| child(root, "listeners")).flat_map(entries);
-        let splits = listeners.filter(|(_, listener)| text(listener, "protocol") == Some("udp")).filter_map(
-            |(name, listener)| {
-                let Value::List(shares) = &child(listener, "split")?.value else { return None };
-                Some((name.to_owned(), shares.iter().map(share).collect()))
-            },
-        );
-        Ok(InheritedUdpSplits(splits.collect()))
+        Ok(self.get_yaml(PART_PATH).await?.as_ref().map(active_document::udp_splits).unwrap_or_default())
     }
 
     /// Returns the names of the secrets that the controller has stored.
@@ -196,10 +193,10 @@ impl AdminApi {
         Ok(secrets.into_iter().map(|secret| secret.name).filter(|name| name.starts_with(PREFIX)).collect())
     }
 
-    pub async fn store_secret(&self, name: &str, value: &str) -> Result<(), Error> {
+    pub async fn store_secret(&self, name: &str, value: &str) -> WriteResult {
         let call =
             Call { body: value.to_owned().into(), ..Call::new(Method::PUT, format!("/v1/secrets/{name}")) };
-        self.0.call(&call.repeatable()).await.map(drop)
+        self.write(call).await
     }
 
     pub async fn delete_secret(&self, name: &str) -> Result<(), Error> {
@@ -232,7 +229,7 @@ impl AdminApi {
         }
     }
 
-    pub async fn replace_instances(&self, service: &str, addresses: &ZonedAddresses) -> Result<(), Error> {
+    pub async fn replace_instances(&self, service: &str, addresses: &ZonedAddresses) -> WriteResult {
         // Nodes of earlier releases would refuse the field `zone`, but accept the equivalent metadata.
         let instance = |(address, zone): (_, &Option<String>)| match zone {
             Some(zone) => json!({ "address": address, "metadata": { ZONE_KEY: zone } }),
@@ -241,7 +238,26 @@ impl AdminApi {
         let instances: Vec<_> = addresses.iter().map(instance).collect();
         let call = Call::new(Method::PUT, format!("/v1/services/{service}/instances"))
             .json(&json!({ "instances": instances }));
-        self.0.call(&call.repeatable()).await.map(drop)
+        self.write(call).await
+    }
+
+    /// Writes one secret or set of instances, and tells a refusal of that write from a failure of the gateway.
+    async fn write(&self, call: Call) -> WriteResult {
+        let call = call.repeatable();
+        let mut result = self.0.call(&call).await;
+        if matches!(result, Err(Error::Refused { status: 503, .. })) {
+            // A cluster without a leader fails this read too. A cluster that only lacks memory does not.
+            self.document_version().await?;
+            result = self.0.call(&call).await;
+        }
+        let Err(Error::Refused { status, kind, detail }) = &result else { return result.map(|_| Ok(())) };
+        let cause = match status {
+            _ if kind == "secret-store-full" => RefusalCause::StoreFull,
+            400 | 409 | 413 | 422 | 507 => RefusalCause::Content,
+            503 => RefusalCause::Unavailable,
+            _ => return result.map(|_| Ok(())),
+        };
+        Ok(Err(WriteRefusal { cause, message: detail.clone() }))
     }
 
     /// Reads the document or one of its parts. Returns `None` if it does not exist.
@@ -260,22 +276,8 @@ impl AdminApi {
     }
 }
 
-/// Returns whether the gateway refused a call because of its content, so that repeating the call cannot help.
-pub(super) fn is_permanent(error: &Error) -> bool {
-    matches!(error, Error::Refused { status: 400 | 409 | 413 | 422 | 507, .. })
-}
-
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(body).map_err(|error| Error::InvalidResponse(error.to_string()))
-}
-
-fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
-    let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
-    pairs.iter().filter_map(|(key, value)| Some((key.scalar_text()?, value)))
-}
-
-fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
-    entries(node).find_map(|(own, value)| (own == key).then_some(value))
 }
 
 fn read_file(file: &Path) -> Result<String, String> {

@@ -1,26 +1,30 @@
 //! Translates the objects after each change, and applies the result to the gateway.
 
-use std::{collections::BTreeSet, rc::Rc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashSet},
+    rc::Rc,
+    time::Duration,
+};
 
-use futures_util::{StreamExt, stream};
 use gogate_client::Error;
 use gogate_config::spec::DocumentSpec;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout_at},
+    time::{Instant, sleep, sleep_until},
 };
 use tracing::{debug, info, warn};
 
 use super::{
-    admin::{AdminApi, DocumentRefusal, is_permanent},
+    admin::{AdminApi, DocumentRefusal},
     instances::InstanceSync,
     referenced::ReferencedObjects,
+    secrets::SecretSync,
     watches::{RETRY_DELAY, WatchContext},
 };
 use crate::{
     part::{
         InheritedUdpSplits, Part, PartBuilder, Rejections, TranslationCache,
-        limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX},
+        limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
         patch_between,
     },
     resources::Kind,
@@ -36,9 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// entries again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 
-const SLOW_TRANSLATION: Duration = Duration::from_millis(500);
-
-const CONCURRENT_SECRET_WRITES: usize = 16;
+/// The newest storage format whose keys the translation uses.
+const FORMAT_NEEDED: u64 = 9;
 
 type SyncResult<T> = Result<T, Box<dyn std::error::Error>>;
 
@@ -49,9 +52,17 @@ struct GatewayState {
     version: u64,
     /// Whether the active part was checked since the last reload, and so cannot have been changed by an operator.
     has_checked_part: bool,
-    secrets: BTreeSet<String>,
     shared_policies: BTreeSet<String>,
     rejections: Rejections,
+}
+
+/// The part that was last applied.
+struct AppliedPart {
+    document: DocumentSpec,
+    /// The version of the gateway document at that time.
+    version: u64,
+    /// An upper bound of the part's size, which saves measuring the whole part after each patch.
+    size_max: Size,
 }
 
 pub(super) struct DocumentSync<'a> {
@@ -60,13 +71,16 @@ pub(super) struct DocumentSync<'a> {
     settings: &'a Settings,
     instances: &'a InstanceSync<'a>,
     referenced: ReferencedObjects,
+    secrets: SecretSync<'a>,
     gateway: GatewayState,
-    /// The part that was last applied and the version at that time, unless a later call may have changed it.
-    applied: Option<(DocumentSpec, u64)>,
+    /// Is `None` if a later call may have changed the part.
+    applied: Option<AppliedPart>,
     cache: TranslationCache,
     /// Read once per term, and only if some UDPRoutes may not be read.
     inherited: Option<InheritedUdpSplits>,
-    has_format_8: bool,
+    /// Whether the active part was applied in this term, and so has only objects that the controller knows.
+    has_applied: bool,
+    format: u64,
     next_poll: Instant,
     next_reload: Instant,
 }
@@ -86,11 +100,13 @@ impl<'a> DocumentSync<'a> {
             settings,
             instances,
             referenced,
+            secrets: SecretSync::new(admin, &context.metrics),
             gateway: GatewayState::default(),
             applied: None,
             cache: TranslationCache::default(),
             inherited: None,
-            has_format_8: false,
+            has_applied: false,
+            format: 0,
             next_poll: now,
             next_reload: now,
         }
@@ -110,7 +126,12 @@ impl<'a> DocumentSync<'a> {
                 sleep(RETRY_DELAY).await;
                 store.configuration_changed.notify_one();
             }
-            has_changes = timeout_at(self.next_poll, store.configuration_changed.notified()).await.is_ok();
+            has_changes = tokio::select! {
+                biased;
+                () = store.configuration_changed.notified() => true,
+                () = self.secrets.work_in_background(&mut self.gateway.rejections) => true,
+                () = sleep_until(self.next_poll) => false,
+            };
         }
     }
 
@@ -127,31 +148,48 @@ impl<'a> DocumentSync<'a> {
         } else if self.inherited.is_none() {
             self.inherited = Some(self.admin.udp_splits().await?);
         }
-        for attempt in 0..ATTEMPTS_MAX {
-            let (Translation { part, feedback }, translation_time) = self.translate().await;
-            if attempt > 0 || translation_time > SLOW_TRANSLATION {
-                // Long stretches of work without a pause would keep this thread from renewing the Lease.
-                sleep(translation_time.min(SLOW_TRANSLATION)).await;
-            }
-            let limit = if self.has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
-            if (!self.has_format_8 && self.gateway.rejections.record_format_8_entries(&part.document))
-                || self.gateway.rejections.record_excess_secrets(&part, limit)
-                || !self.store_secrets(&part).await?
+        for _ in 0..ATTEMPTS_MAX {
+            let (Translation { mut part, feedback }, translation_time) = self.translate().await;
+            let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
+            let limit = if has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
+            if (!has_format_8 && rejections.record_format_8_entries(&part.document))
+                || rejections.record_excess_secrets(&part, limit)
+                || !self.secrets.store(&part, rejections).await?
             {
                 continue;
             }
+            self.check_unreadable_kinds(&part)?;
             self.instances.extend(&part.endpoint_sources).await?;
-            let Some(version) = self.apply(&part).await? else { continue };
+            let Some((version, size_max)) = self.apply(&part).await? else { continue };
+            self.has_applied = true;
             sender.send_replace(Rc::new(feedback));
             self.referenced.retain(&part.referenced);
+            self.secrets.retain(&part);
+            self.gateway.rejections.active.key_pairs = std::mem::take(&mut part.key_pairs);
+            self.applied = Some(AppliedPart { document: part.document, version, size_max });
             self.instances.retain(&part.endpoint_sources).await?;
-            self.delete_unused_secrets(&part).await?;
-            self.applied = Some((part.document, version));
             // During a burst of changes, the pause leaves at least half of the thread's time to the watches.
             sleep(translation_time).await;
             return Ok(());
         }
         Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
+    }
+
+    /// Fails if `part` lacks a protected route that may belong to an object which the controller may not read. The requests of that
+    /// route would go on to a route with less protection.
+    fn check_unreadable_kinds(&self, part: &Part) -> Result<(), String> {
+        let is_unreadable = |kind: &Kind| !self.has_applied && self.context.store.lacks_only(*kind);
+        let Some(kind) = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().find(is_unreadable) else {
+            return Ok(());
+        };
+        let names: HashSet<_> = part.document.routes.iter().filter_map(|route| route.name.as_ref()).collect();
+        match self.gateway.rejections.active.protected_routes.iter().find(|name| !names.contains(name)) {
+            Some(name) => Err(format!(
+                "the protected route `{name}` may belong to a {}; grant the controller `list` and `watch` on that kind",
+                kind.name()
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Reads the gateway's state again if it may have changed, and returns whether it was read.
@@ -161,16 +199,18 @@ impl<'a> DocumentSync<'a> {
             return Ok(false);
         }
         let version = self.admin.document_version().await?;
-        let has_upgraded = !self.has_format_8 && self.admin.has_format_8().await?;
-        self.has_format_8 |= has_upgraded;
-        let is_stale = has_upgraded || version != self.gateway.version || now >= self.next_reload;
+        let format = if self.format < FORMAT_NEEDED { self.admin.format().await? } else { self.format };
+        let is_stale = format != self.format || version != self.gateway.version || now >= self.next_reload;
         if is_stale {
-            let (secrets, shared_policies, ()) = tokio::try_join!(
+            let (secrets, (shared_policies, mut active), ()) = tokio::try_join!(
                 self.admin.secret_names(),
-                self.admin.shared_policies(),
+                self.admin.active_document(),
                 self.instances.reload()
             )?;
-            self.gateway = GatewayState { version, secrets, shared_policies, ..GatewayState::default() };
+            (self.format, active.lacks_format_9) = (format, format < 9);
+            let rejections = Rejections::beside(active);
+            self.gateway = GatewayState { version, has_checked_part: false, shared_policies, rejections };
+            self.secrets.reload(secrets, &mut self.gateway.rejections);
             self.next_reload = now + RELOAD_INTERVAL;
         }
         self.next_poll = now + POLL_INTERVAL;
@@ -192,7 +232,7 @@ impl<'a> DocumentSync<'a> {
                 let builder = PartBuilder::new(&snapshot, self.settings, shared_policies, rejections, None);
                 inherited.restore(&mut translation.part, builder);
             }
-            if !self.has_format_8 {
+            if self.format < 8 {
                 translation
                     .part
                     .document
@@ -208,78 +248,46 @@ impl<'a> DocumentSync<'a> {
         }
     }
 
-    /// Returns `false` if a secret was refused, in which case the objects must be translated again.
-    async fn store_secrets(&mut self, part: &Part) -> Result<bool, Error> {
-        let (admin, mut is_complete) = (self.admin, true);
-        let missing: Vec<_> =
-            part.secrets.iter().filter(|(name, _)| !self.gateway.secrets.contains(*name)).collect();
-        let mut writes = stream::iter(missing)
-            .map(|(name, value)| async move { (name, admin.store_secret(name, value).await) })
-            .buffer_unordered(CONCURRENT_SECRET_WRITES);
-        while let Some((name, result)) = writes.next().await {
-            match result {
-                Ok(()) => _ = self.gateway.secrets.insert(name.clone()),
-                Err(error) if is_permanent(&error) => {
-                    self.gateway.rejections.record_entry(name, error.to_string());
-                    is_complete = false;
-                }
-                Err(error) => return Err(error),
+    /// Returns the active version and a bound of the part's size. Returns `None` if entries were refused, in which case the objects
+    /// must be translated again.
+    async fn apply(&mut self, part: &Part) -> SyncResult<Option<(u64, Size)>> {
+        let (document, started_at) = (&part.document, Instant::now());
+        let (mut patch, mut size_max) = (None, None);
+        if let Some(applied) = &self.applied {
+            let is_same =
+                applied.document.routes.len() == document.routes.len() && applied.document == *document;
+            if self.gateway.has_checked_part && is_same {
+                return Ok(Some((applied.version, applied.size_max)));
             }
+            patch = patch_between(&applied.document, document);
+            size_max = patch.as_ref().map(|patch| applied.size_max + Size::of_document(&patch["set"]));
         }
-        Ok(is_complete)
-    }
-
-    async fn delete_unused_secrets(&mut self, part: &Part) -> Result<(), Error> {
-        while let Some(name) =
-            self.gateway.secrets.iter().find(|name| !part.secrets.contains_key(*name)).cloned()
-        {
-            // If the deletion fails, the next reload finds the secret again.
-            self.gateway.secrets.remove(&name);
-            match self.admin.delete_secret(&name).await {
-                Ok(()) | Err(Error::Refused { status: 404 | 409, .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the active version, or `None` if entries were refused, in which case the objects must be translated again.
-    async fn apply(&mut self, part: &Part) -> SyncResult<Option<u64>> {
-        let document = &part.document;
+        let size_max = size_max.filter(|size| size.fits_into(Size::PART_MAX));
+        let Some(size_max) = size_max.or_else(|| self.gateway.rejections.measure_or_shrink(part)) else {
+            return Ok(None);
+        };
         // The active part is unknown from here on, because a failed call may still take effect.
-        let (applied, started_at) = (self.applied.take(), Instant::now());
-        let mut patched = None;
-        if let Some((active, version)) = &applied {
-            if self.gateway.has_checked_part
-                && active.routes.len() == document.routes.len()
-                && active == document
-            {
-                return Ok(Some(*version));
-            }
-            if let Some(patch) = patch_between(active, document) {
-                patched = self.admin.patch(&patch, *version).await?;
-            }
-        }
+        let applied = self.applied.take();
+        let patched = match patch.zip(applied.as_ref()) {
+            Some((patch, applied)) => self.admin.patch(&patch, applied.version).await?,
+            None => None,
+        };
         // Replacing the whole part repairs an operator's changes, and locates the problems of a refused patch.
         let activation = match patched {
             Some(activation) => Ok(activation),
-            None if self.gateway.rejections.record_excess_bytes(part) => {
-                self.applied = applied;
-                return Ok(None);
-            }
             None => self.admin.apply(document).await?,
         };
         let activation = match activation {
             Ok(activation) => activation,
             Err(refusal) => {
                 if !(refusal.is_too_large() && self.gateway.rejections.shrink(part)) {
-                    self.record_refusal(document, &refusal)?;
+                    self.record_refusal(part, &refusal)?;
                 }
                 self.applied = applied;
                 return Ok(None);
             }
         };
-        applied.into_iter().for_each(|(replaced, _)| self.cache.recycle(replaced));
+        applied.into_iter().for_each(|replaced| self.cache.recycle(replaced.document));
         self.gateway.has_checked_part = true;
         self.context.metrics.routes.set(document.routes.len() as i64);
         if activation.changed {
@@ -289,21 +297,21 @@ impl<'a> DocumentSync<'a> {
                 self.gateway.version = activation.version;
             }
         }
-        Ok(Some(activation.version))
+        Ok(Some((activation.version, size_max)))
     }
 
     /// Fails if the refusal names none of the document's entries.
-    fn record_refusal(&mut self, document: &DocumentSpec, refusal: &DocumentRefusal) -> Result<(), String> {
+    fn record_refusal(&mut self, part: &Part, refusal: &DocumentRefusal) -> Result<(), String> {
         let (rejections, mut has_progress) = (&mut self.gateway.rejections, false);
         let mut messages = vec![refusal.detail.clone()];
         for problem in refusal.all_problems() {
             let path = problem.entry.as_ref().unwrap_or(&problem.path);
-            has_progress |= rejections.record_problem(document, path, &problem.problem);
+            has_progress |= rejections.record_problem(part, path, &problem.problem);
             messages.push(format!("{path} {}", problem.problem));
         }
         for (node, error) in refusal.nodes.iter().filter(|_| !refusal.has_codes()) {
             let message = format!("node {node}: {error}");
-            has_progress |= rejections.record_node_error(document, &message);
+            has_progress |= rejections.record_node_error(&part.document, &message);
             messages.push(message);
         }
         debug!(?messages, "the gateway refused the document");

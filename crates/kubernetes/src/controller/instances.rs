@@ -1,19 +1,23 @@
 //! Keeps the instances of gogate's services equal to the endpoints in Kubernetes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream};
 use gogate_client::Error;
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::timeout};
 use tracing::warn;
 
 use super::{
-    admin::{AdminApi, InstanceSets, is_permanent},
+    admin::{AdminApi, InstanceSets, RefusalCause},
     watches::{RETRY_DELAY, WatchContext},
 };
 use crate::resources::endpoints::EndpointSource;
 
 const CONCURRENT_CALLS: usize = 32;
+const REFUSED_SET_DELAY: Duration = Duration::from_secs(2);
 
 type Sources = BTreeMap<String, EndpointSource>;
 
@@ -42,8 +46,12 @@ impl<'a> InstanceSync<'a> {
     pub async fn run(&self) {
         let store = &self.context.store;
         loop {
-            store.endpoints_changed.notified().await;
+            // The timeout repeats the sets that the gateway has refused for the moment.
+            let has_changes = timeout(REFUSED_SET_DELAY, store.endpoints_changed.notified()).await.is_ok();
             let mut state = self.state.lock().await;
+            if !has_changes && state.pending.is_empty() {
+                continue;
+            }
             let changed = store.changed_services.take();
             let result = self.update(&mut state, |_, source| changed.contains(&source.service)).await;
             drop(state);
@@ -101,14 +109,20 @@ impl<'a> InstanceSync<'a> {
         };
         let mut calls = stream::iter(pending.clone()).map(send).buffer_unordered(CONCURRENT_CALLS);
         while let Some((result, name, addresses)) = calls.next().await {
-            match result {
+            match result? {
                 Ok(()) if addresses.is_empty() => _ = stored.remove(&name),
                 Ok(()) => _ = stored.insert(name.clone(), addresses),
-                Err(error) if is_permanent(&error) => {
+                Err(refusal) => {
                     self.context.metrics.gateway_errors.inc();
-                    warn!(service = name, %error, "the gateway refused the service's instances");
+                    warn!(
+                        service = name,
+                        error = refusal.message,
+                        "the gateway refused the service's instances"
+                    );
+                    if refusal.cause == RefusalCause::Unavailable {
+                        continue;
+                    }
                 }
-                Err(error) => return Err(error),
             }
             pending.remove(&name);
         }

@@ -2,15 +2,22 @@
 //!
 //! A replica measures the age of the Lease with its own monotonic clock, from the moment at which it saw the last
 //! change. The election therefore works even if the clocks of the machines differ.
+//!
+//! The election has its own thread and connections, because a large translation can occupy the main thread for longer than the
+//! Lease lasts.
 
-use std::time::Duration;
+use std::{io, thread, time::Duration};
 
 use k8s_openapi::{
     api::coordination::v1::Lease, apimachinery::pkg::apis::meta::v1::MicroTime, jiff::Timestamp,
 };
 use kube::{Api, api::PostParams, core::ObjectMeta};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tracing::warn;
+use tokio::{
+    runtime,
+    sync::watch,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+use tracing::{error, warn};
 
 use super::watches::RETRY_DELAY;
 use crate::settings::Settings;
@@ -24,14 +31,76 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(7);
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) struct Election {
+/// One uninterrupted time as the leader.
+#[derive(Clone, Copy)]
+pub(super) struct Term {
+    began_at: Instant,
+    /// The time after which this replica must not write, unless it has renewed the Lease.
+    ends_at: Instant,
+}
+
+/// This replica's part in the election. The election's thread runs until [`Self::resign`].
+pub(super) struct Candidacy {
+    term: watch::Receiver<Option<Term>>,
+    /// The thread stops when this receiver is dropped.
+    keep_running: watch::Receiver<()>,
+}
+
+struct Election {
     api: Api<Lease>,
     name: String,
     identity: String,
 }
 
+impl Candidacy {
+    pub fn start(config: kube::Config, settings: Settings, identity: Option<String>) -> io::Result<Self> {
+        let ((sender, term), (stop, keep_running)) = (watch::channel(None), watch::channel(()));
+        let participate = async move {
+            let election = Election::new(kube::Client::try_from(config)?, &settings, identity);
+            tokio::select! {
+                () = election.run(&sender) => {}
+                () = stop.closed() => {}
+            }
+            election.release().await;
+            Ok(())
+        };
+        thread::Builder::new().name("election".into()).spawn(move || {
+            let runtime = runtime::Builder::new_current_thread().enable_all().build();
+            let result: Result<(), Box<dyn std::error::Error>> =
+                runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(participate));
+            if let Err(error) = result {
+                error!(%error, "cannot take part in the election");
+            }
+        })?;
+        Ok(Self { term, keep_running })
+    }
+
+    /// Waits until this replica is the leader. Returns `None` if the election's thread has stopped.
+    pub async fn wait_for_term(&mut self) -> Option<Term> {
+        *self.term.wait_for(|term| term.is_some_and(|term| term.ends_at > Instant::now())).await.ok()?
+    }
+
+    /// Returns when this replica can no longer be sure that `term` continues.
+    pub async fn wait_for_end(&mut self, term: Term) {
+        loop {
+            let current = self.term.borrow_and_update().filter(|current| current.began_at == term.began_at);
+            let Some(current) = current else { return };
+            if !matches!(timeout_at(current.ends_at, self.term.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    /// Releases the Lease, and waits for the election's thread. The caller must have stopped writing.
+    pub async fn resign(self) {
+        let Self { mut term, keep_running } = self;
+        drop(keep_running);
+        while term.changed().await.is_ok() {}
+    }
+}
+
 impl Election {
-    pub fn new(client: kube::Client, settings: &Settings, identity: Option<String>) -> Self {
+    fn new(client: kube::Client, settings: &Settings, identity: Option<String>) -> Self {
         Self {
             api: Api::namespaced(client, &settings.namespace),
             name: format!("{}-controller", settings.name),
@@ -40,8 +109,15 @@ impl Election {
         }
     }
 
+    async fn run(&self, term: &watch::Sender<Option<Term>>) {
+        loop {
+            self.hold(self.acquire().await, term).await;
+            term.send_replace(None);
+        }
+    }
+
     /// Waits until this replica holds the Lease. Returns the time at which the successful attempt began.
-    pub async fn acquire(&self) -> Instant {
+    async fn acquire(&self) -> Instant {
         let (mut version, mut changed_at, mut has_warned) = (None, Instant::now(), false);
         loop {
             let started_at = Instant::now();
@@ -64,8 +140,10 @@ impl Election {
     }
 
     /// Renews the Lease, and returns when this replica can no longer be sure that it is the leader.
-    pub async fn hold(&self, mut renewed_at: Instant) {
+    async fn hold(&self, began_at: Instant, term: &watch::Sender<Option<Term>>) {
+        let mut renewed_at = began_at;
         loop {
+            term.send_replace(Some(Term { began_at, ends_at: renewed_at + RENEW_DEADLINE }));
             let renewal = async {
                 sleep(RENEW_INTERVAL).await;
                 (Instant::now(), self.set_holder(Some(&self.identity), |_| false).await)
@@ -80,7 +158,7 @@ impl Election {
     }
 
     /// Lets another replica take over immediately. If this fails, the Lease expires.
-    pub async fn release(&self) {
+    async fn release(&self) {
         _ = timeout(REQUEST_TIMEOUT, self.set_holder(None, |_| false)).await;
     }
 

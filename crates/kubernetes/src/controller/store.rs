@@ -111,6 +111,13 @@ impl Store {
         self.unread.borrow().iter().any(|scope| scope.kind == kind)
     }
 
+    /// Returns whether `kind` could not be listed where HTTPRoutes could. A namespace that cannot be read at all does not count.
+    pub fn lacks_only(&self, kind: Kind) -> bool {
+        let unread = self.unread.borrow();
+        let mut of_kind = unread.iter().filter(|scope| scope.kind == kind);
+        of_kind.any(|scope| !unread.contains(&Scope { kind: Kind::HttpRoute, ..scope.clone() }))
+    }
+
     /// Continues without the updates of a scope. Its known objects are retained unless their namespace was deleted.
     pub fn skip_forbidden(&self, scope: &Scope) {
         if self.incomplete_lists.borrow().contains(scope) {

@@ -1,6 +1,7 @@
 //! Resolves the backends of a route to gogate services.
 
 use gogate_config::spec::{ServiceSpec, TimeoutsSpec};
+use k8s_openapi::api::core::v1::ServicePort;
 
 use super::{
     backend_tls::BackendTlsPolicies, instance::ClientCertificate, references::resolve,
@@ -80,6 +81,11 @@ impl<'a> BackendResolver<'a, '_> {
         let backend = self.find(reference).ok()?;
         let options = if is_decrypted { self.tls_options(backend)? } else { ServiceSpec::default() };
         self.add(backend, options, None)
+    }
+
+    /// Returns the port of a Service, or `None` if the backend is invalid.
+    pub fn port_of(&self, reference: &Reference) -> Option<&'a ServicePort> {
+        self.find(reference).ok().map(|backend| backend.port)
     }
 
     fn find(&self, reference: &Reference) -> Result<Backend<'a>, Failure> {

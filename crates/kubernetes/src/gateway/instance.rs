@@ -253,5 +253,8 @@ fn resolve_client_certificate(builder: &mut PartBuilder<'_>, gateway: &Object<Ga
     const REASON: &str = "InvalidClientCertificateRef";
     let Some(reference) = &gateway.spec.tls.backend.client_certificate_ref else { return Ok(None) };
     let secret = resolve(builder.snapshot, &gateway.id, reference, &[Kind::Secret], REASON)?;
-    builder.add_key_pair(&secret.name).map(Some).map_err(|message| Failure::new(REASON, message))
+    builder
+        .add_key_pair(&secret.name)
+        .map(|pair| Some(pair.reference))
+        .map_err(|message| Failure::new(REASON, message))
 }

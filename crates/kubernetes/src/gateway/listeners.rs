@@ -238,8 +238,9 @@ impl<'a> ResolvedListener<'a> {
             let added = resolve(builder.snapshot, self.owner, reference, &[Kind::Secret], REASON).and_then(
                 |secret| {
                     let failure = |message: String| Failure::new(REASON, message);
-                    self.certificates.push(builder.add_certificate(&secret.name).map_err(failure)?);
-                    builder.ignored_update(&secret.name).map_or(Ok(()), |message| Err(failure(message)))
+                    let certificate = builder.add_certificate(&secret.name).map_err(failure)?;
+                    self.certificates.push(certificate.reference);
+                    certificate.ignored_update.map_or(Ok(()), |message| Err(failure(message)))
                 },
             );
             result = result.and(added);

@@ -13,6 +13,8 @@ use crate::{
 pub(super) enum PathRank {
     /// A prefix of this length.
     Prefix(usize),
+    /// A copy of an expression, which only keeps requests from a prefix of its own namespace.
+    RegexCopy,
     Regex,
     Exact,
 }
@@ -22,6 +24,7 @@ pub(super) fn priority(host: &str, rank: PathRank) -> u64 {
     // A path has at most 1,024 characters.
     let path = match rank {
         PathRank::Prefix(length) => length as u64,
+        PathRank::RegexCopy => 1999,
         PathRank::Regex => 2000,
         PathRank::Exact => 3000,
     };
@@ -32,6 +35,14 @@ pub(super) fn priority(host: &str, rank: PathRank) -> u64 {
 pub(super) fn needs_priorities(route: &Route) -> bool {
     let mut paths = route.rules.iter().flat_map(|rule| &rule.matches).flat_map(translate_path);
     paths.any(|(conditions, _)| conditions.path_regex.is_some())
+}
+
+/// Returns whether a match of the route has a regular expression for a header or a query parameter.
+pub(super) fn has_value_regexes(route: &Route) -> bool {
+    let matches = route.rules.iter().flat_map(|rule| &rule.matches);
+    matches
+        .flat_map(|own| own.headers.iter().chain(&own.query_params))
+        .any(|own| own.r#type == "RegularExpression")
 }
 
 pub(super) fn translate_match(source: &Match) -> Result<(MatchSpec, PathRank), String> {

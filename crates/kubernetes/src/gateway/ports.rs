@@ -24,6 +24,8 @@ pub(super) struct Port<'a> {
     pub needs_priorities: bool,
     /// The destinations of TLSRoutes, TCPRoutes and UDPRoutes, by server name. The empty name is the default.
     pub streams: Map<ServerNameSpec>,
+    /// The number of responses after which a UDP session ends.
+    pub responses: Option<u32>,
 }
 
 impl<'a> Port<'a> {
@@ -37,6 +39,7 @@ impl<'a> Port<'a> {
             hostnames: Vec::new(),
             needs_priorities: false,
             streams: Map::new(),
+            responses: None,
         }
     }
 
@@ -81,7 +84,7 @@ impl<'a> Port<'a> {
                 Some(Protocol::Udp) => "udp",
                 _ => "tcp",
             };
-            spec.protocol = Some(protocol.into());
+            (spec.protocol, spec.responses) = (Some(protocol.into()), self.responses.map(Into::into));
             spec.split = self.streams.get("").map_or_else(close_connections, |entry| entry.split.clone());
         }
         if default.protocol.is_some_and(Protocol::uses_tls) {

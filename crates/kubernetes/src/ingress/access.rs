@@ -6,8 +6,8 @@ use gogate_config::{
     masked_network,
     password::htpasswd,
     spec::{
-        BasicAuthSpec, BudgetRefSpec, BudgetSpec, ForwardAuthSpec, PolicySpec, ServiceSpec, ServiceTlsSpec,
-        Size,
+        BasicAuthSpec, BudgetRefSpec, BudgetSpec, BufferSpec, ForwardAuthSpec, PolicySpec, ServiceSpec,
+        ServiceTlsSpec, Size,
     },
 };
 use http::Uri;
@@ -23,6 +23,8 @@ use super::{
 use crate::{part::PartBuilder, resources::Kind};
 
 const DEFAULT_BODY_BYTES: u64 = 1 << 20;
+/// The largest body of unknown length that is buffered to add its length. nginx would store a larger body on disk.
+const BUFFERED_BODY_BYTES: u64 = 4 << 20;
 const DEFAULT_BURST_MULTIPLIER: u64 = 5;
 
 pub(super) fn allowlist(ingress: &Ingress<'_>) -> Result<Option<PolicySpec>, Denial> {
@@ -56,9 +58,25 @@ fn body_bytes(ingress: &Ingress<'_>) -> Result<u64, Denial> {
         .unwrap_or(DEFAULT_BODY_BYTES))
 }
 
-pub(super) fn body_limit(ingress: &Ingress<'_>) -> Result<Option<PolicySpec>, Denial> {
-    let bytes = body_bytes(ingress)?;
-    Ok((bytes > 0).then(|| PolicySpec { body_limit: Some(Size::Bytes(bytes)), ..PolicySpec::default() }))
+/// Limits request bodies, and adds the length to those that lack it, as nginx does.
+pub(super) fn request_bodies(
+    builder: &PartBuilder<'_>,
+    ingress: &Ingress<'_>,
+) -> Result<Option<PolicySpec>, Denial> {
+    let (bytes, active) = (body_bytes(ingress)?, &builder.rejections.active);
+    let shared = builder.annotated_policies(&ingress.object.annotations).unwrap_or_default();
+    let is_streamed = active.lacks_format_9
+        || ingress.text("proxy-request-buffering") == Some("off")
+        || ingress.text("backend-protocol").is_some_and(|name| name.to_ascii_uppercase().starts_with("GRPC"))
+        || shared.iter().any(|name| active.buffering_policies.contains(name));
+    let buffer = (!is_streamed).then(|| BufferSpec {
+        request: Some(Size::Bytes(BUFFERED_BODY_BYTES)),
+        stream_larger: Some(true),
+        ..BufferSpec::default()
+    });
+    let policy =
+        PolicySpec { body_limit: (bytes > 0).then_some(Size::Bytes(bytes)), buffer, ..PolicySpec::default() };
+    Ok((policy != PolicySpec::default()).then_some(policy))
 }
 
 /// Limits each client address on each node, for all hosts and paths of the Ingress together.

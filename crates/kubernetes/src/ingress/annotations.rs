@@ -60,6 +60,8 @@ pub(super) const SNIPPET_ADVICE: &str = "gogate cannot run nginx configuration, 
 pub(super) enum SnippetContext {
     Server,
     Location,
+    /// The location that calls the service of `auth-url`.
+    Auth,
 }
 
 pub(super) enum Support {
@@ -110,6 +112,7 @@ fn classify_nginx(name: &str, value: &str) -> Support {
         "permanent-redirect" | "permanent-redirect-code" => Accepted,
         "temporal-redirect" | "temporal-redirect-code" => Accepted,
         "backend-protocol" | "proxy-body-size" | "upstream-vhost" | "custom-headers" => Accepted,
+        "proxy-request-buffering" if matches!(value, "on" | "off") => Accepted,
         "proxy-ssl-secret" | "proxy-ssl-verify" | "proxy-ssl-name" | "proxy-ssl-server-name" => Accepted,
         "proxy-connect-timeout" | "proxy-read-timeout" | "proxy-send-timeout" => Accepted,
         "load-balance" | "upstream-hash-by" | "affinity" | "affinity-mode" => Accepted,
@@ -125,7 +128,7 @@ fn classify_nginx(name: &str, value: &str) -> Support {
 
         // These values request what the gateway does anyway.
         _ if value.is_empty() => Accepted,
-        "proxy-buffering" | "proxy-request-buffering" if value == "off" => Accepted,
+        "proxy-buffering" if value == "off" => Accepted,
         "proxy-http-version" if value == "1.1" => Accepted,
         "session-cookie-path" if value == "/" => Accepted,
         "limit-connections" if value == "0" => Accepted,
@@ -141,6 +144,7 @@ fn classify_nginx(name: &str, value: &str) -> Support {
 
         "server-snippet" => Support::Snippet(SnippetContext::Server),
         "configuration-snippet" => Support::Snippet(SnippetContext::Location),
+        "auth-snippet" => Support::Snippet(SnippetContext::Auth),
         _ if name.ends_with("-snippet") => Unsupported(SNIPPET_ADVICE),
         "enable-modsecurity" | "enable-owasp-core-rules" => Unsupported(
             "gogate has no web application firewall; run one separately, and remove the annotation",

@@ -165,7 +165,9 @@ fn tls(builder: &mut PartBuilder<'_>, ingress: &Ingress<'_>) -> Result<ServiceTl
             tls.ca_file = Some(builder.add_ca_bundle(std::slice::from_ref(&secret.id))?);
         }
         if secret.spec.data.contains_key("tls.key") {
-            tls.cert_file = Some(builder.add_key_pair(&secret.id.name)?);
+            let pair = builder.add_key_pair(&secret.id.name)?;
+            pair.ignored_update.into_iter().for_each(|message| ingress.warn(Reason::Differs, message));
+            tls.cert_file = Some(pair.reference);
             tls.key_file.clone_from(&tls.cert_file);
         }
     }

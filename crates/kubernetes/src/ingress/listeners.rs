@@ -71,8 +71,11 @@ fn http_listener(builder: &mut PartBuilder<'_>) -> Result<ListenerSpec, String> 
 }
 
 fn https_listener(builder: &mut PartBuilder<'_>, ingresses: &[Ingress<'_>]) -> Result<ListenerSpec, String> {
-    let configured =
-        builder.settings.default_certificate.as_ref().map(|secret| builder.add_certificate(secret));
+    let configured = builder
+        .settings
+        .default_certificate
+        .as_ref()
+        .map(|secret| builder.add_certificate(secret).map(|pair| pair.reference));
     if let Some(Err(problem)) = &configured {
         let uses_default = |ingress: &&Ingress<'_>| {
             ingress.object.spec.tls.iter().flatten().any(|tls| tls.secret_name.is_none())

@@ -122,7 +122,14 @@ impl<'a> Ingress<'a> {
                 Support::Accepted => {}
                 Support::Protection => ingress.is_protected = true,
                 Support::Snippet(context) => match ingress.snippets.extend(value, context) {
-                    Ok(()) => ingress.is_protected |= ingress.snippets.restricts_access(),
+                    Ok(()) => {
+                        ingress.is_protected |= ingress.snippets.restricts_access();
+                        for directive in std::mem::take(&mut ingress.snippets.ignored) {
+                            let message =
+                                format!("annotation `{name}`: the directive `{directive}` is ignored");
+                            ingress.warn(Reason::Differs, message);
+                        }
+                    }
                     Err(problem) => {
                         ingress.is_protected = true;
                         ingress

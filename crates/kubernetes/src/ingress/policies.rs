@@ -45,7 +45,7 @@ impl RouteSettings {
             ("denylist-source-range", access::denylist(ingress)),
             ("limit-rps", access::rate_limit(builder, ingress, "limit-rps", "1s")),
             ("limit-rpm", access::rate_limit(builder, ingress, "limit-rpm", "1m")),
-            ("proxy-body-size", access::body_limit(ingress)),
+            ("proxy-body-size", access::request_bodies(builder, ingress)),
             ("enable-cors", headers::cors(ingress)),
             ("upstream-vhost", headers::upstream_host(ingress)),
             ("custom-headers", headers::custom_headers(builder, ingress)),

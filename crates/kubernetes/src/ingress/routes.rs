@@ -1,8 +1,9 @@
 //! Adds the routes of one host.
 
-use std::collections::HashMap;
+use std::{cmp::Reverse, collections::HashMap};
 
 use gogate_config::spec::{MatchSpec, RouteSpec};
+use gogate_import::snippet::SnippetRoute;
 
 use super::{
     backends,
@@ -14,15 +15,22 @@ use super::{
     paths::{self, Location, Path},
     policies::RouteSettings,
     rewrite,
+    snippets::{EXACT_PATH_PRIORITY, SERVER_RESPONSE_PRIORITY},
     tls::{ClientAuth, HostTls},
 };
-use crate::part::{PartBuilder, RouteOutcome, names::entry_name, values::fixed_response};
+use crate::part::{
+    PartBuilder, RouteOutcome,
+    names::entry_name,
+    values::{exact_path, fixed_response},
+};
 
 struct HostRoutes<'a, 's> {
     builder: &'a mut PartBuilder<'s>,
     host: &'a Host<'a>,
     listeners: &'a Listeners,
     requires_certificate: bool,
+    /// The matches of the routes that snippets have added, without their priorities.
+    snippet_matches: Vec<MatchSpec>,
     /// The protected paths that cannot be matched, and whose requests are not denied yet.
     unserved: Vec<UnservedPath<'a>>,
 }
@@ -47,6 +55,7 @@ pub(super) fn add_host<'a>(
         host,
         listeners,
         requires_certificate: tls.client_auth == Some(ClientAuth::Required),
+        snippet_matches: Vec::new(),
         unserved: Vec::new(),
     };
     if host.is_redirect {
@@ -118,14 +127,29 @@ pub(super) fn add_host<'a>(
 
 impl<'a> HostRoutes<'a, '_> {
     fn add_snippet_locations(&mut self, ingress: &Ingress<'_>) -> Result<(), String> {
-        for route in &ingress.snippets.locations {
+        let mut locations: Vec<_> = ingress.snippets.locations.iter().collect();
+        locations
+            .sort_by_key(|own| Reverse(own.route.r#match.as_ref().map(|conditions| conditions.priority)));
+        for SnippetRoute { route, policy } in locations {
             // A route with a priority also takes the requests of more specific hosts.
             if self.host.exact_name().is_none() {
                 return Err("every rule needs a host without a wildcard".into());
             } else if !self.host.accepts_settings_of(ingress) {
                 return Err(format!("another namespace has an older Ingress for `{}`", self.host.name));
+            } else if route.follow_redirect.is_some() && self.builder.rejections.active.lacks_format_9 {
+                return Err("`rewrite` requires that every gogate node runs 0.6.0; then run `gogate cluster upgrade --finish`".into());
             }
-            self.try_add(ingress, self.listener_names(false), route.clone())?;
+            // Charts repeat a snippet in each Ingress of a host, and the gateway refuses a second route with the same match.
+            let conditions = MatchSpec { priority: None, ..route.r#match.clone().unwrap_or_default() };
+            if self.snippet_matches.contains(&conditions) {
+                continue;
+            }
+            self.snippet_matches.push(conditions);
+            let mut route = route.clone();
+            route
+                .policies
+                .extend(policy.clone().map(|policy| self.builder.add_policy("rewrite", policy)).transpose()?);
+            self.try_add(ingress, self.listener_names(false), route)?;
         }
         Ok(())
     }
@@ -178,7 +202,13 @@ impl<'a> HostRoutes<'a, '_> {
         let action = self.action(ingress, location, settings);
         let failure = action.as_ref().err().cloned();
         let mut route = action.ok().filter(|_| !is_denied).unwrap_or_else(|| fixed_response(DENIED_STATUS));
-        route.r#match = Some(conditions.clone());
+        // In nginx, an exact path precedes the snippets' locations. A challenge must do so on a host with expressions too.
+        let precedes_snippets = !self.snippet_matches.is_empty()
+            && (is_challenge || exact_path(location.path.text).as_ref() == Ok(conditions));
+        route.r#match = Some(MatchSpec {
+            priority: precedes_snippets.then_some(EXACT_PATH_PRIORITY),
+            ..conditions.clone()
+        });
         route.policies.extend(settings.https_redirect.clone().filter(|_| !is_challenge));
         let canary =
             canary.map(|canary| (canary.ingress, canary.apply(self.builder, &mut route, &settings.service)));
@@ -283,7 +313,12 @@ impl<'a> HostRoutes<'a, '_> {
             host, path, path_prefix, path_regex, headers, headers_regex, cookies, priority, ..
         } = conditions;
         let identity = (listeners, host, path, path_prefix, path_regex, headers, headers_regex, cookies);
-        let kind = if priority.is_some() { "snippet" } else { "ingress" };
+        let kind = match *priority {
+            None | Some(EXACT_PATH_PRIORITY) => "ingress".to_owned(),
+            // Several rewrites and locations can have the same expression.
+            Some(priority) if priority > SERVER_RESPONSE_PRIORITY as u64 => format!("rewrite-{priority}"),
+            Some(_) => "snippet".to_owned(),
+        };
         route.name = Some(entry_name(&format!("{kind}/{}", ingress.name()), &identity));
         self.builder.set_owner(ingress.object);
         self.builder.add_route(route)

@@ -1,20 +1,33 @@
-//! Translates the snippets that only set headers, return a status or deny a path.
+//! Translates the snippets that only set headers, return a status, deny a path or rewrite a path.
 //!
-//! Any other directive makes the whole snippet unsupported, because that directive may restrict access.
-
-mod parser;
+//! Any other directive makes the whole snippet unsupported, because that directive may restrict access. The parser, and the
+//! translations that do not depend on ingress-nginx, are those of `gogate import nginx`.
 
 use gogate_config::{
     path_regex,
     spec::{HeaderEditSpec, MatchSpec, PolicySpec, RedirectSpec, RespondSpec, RouteSpec},
 };
+use gogate_import::snippet::{self, SnippetRoute, Statement};
 
-use self::parser::Directive;
-use super::annotations::{SnippetContext, is_host_variable, redirect_target};
+use super::annotations::{SnippetContext, redirect_target};
 use crate::part::values::{exact_path, fixed_response, normalize_path};
 
 /// Each location is repeated for every host of the Ingress.
 const LOCATIONS_MAX: usize = 64;
+
+// The route with the highest priority wins. These priorities reproduce the order in which nginx handles a request: the server's
+// `rewrite` and `return` first, then exact paths, then prefixes with `^~`, then expressions as they are written, and then the longest prefix.
+const FIRST_REWRITE_PRIORITY: usize = SERVER_RESPONSE_PRIORITY + LOCATIONS_MAX;
+pub(super) const SERVER_RESPONSE_PRIORITY: usize = 4000;
+const EXACT_LOCATION_PRIORITY: usize = 3999;
+/// The priority of an Ingress's exact paths on a host with locations.
+pub(super) const EXACT_PATH_PRIORITY: u64 = 3998;
+const PREFERRED_PREFIX_PRIORITY: usize = 2000;
+const FIRST_REGEX_PRIORITY: usize = 1999;
+const PREFIX_PRIORITY_MAX: usize = 999;
+
+/// The directives whose effect no client notices, or that request what the gateway does anyway.
+const SILENT_DIRECTIVES: [&str; 4] = ["access_log", "log_not_found", "proxy_http_version", "server_tokens"];
 
 #[derive(Default)]
 pub(super) struct Snippets {
@@ -22,8 +35,10 @@ pub(super) struct Snippets {
     response_headers: HeaderEditSpec,
     /// The response that replaces the backend on all paths of the Ingress.
     pub response: Option<Box<RouteSpec>>,
-    /// The routes of the `location` blocks, which take precedence over all paths of a host.
-    pub locations: Vec<RouteSpec>,
+    /// The routes of the `location` blocks and of the server's directives, which apply to all paths of a host.
+    pub locations: Vec<SnippetRoute>,
+    /// The names of the directives that only tune nginx, and are left out.
+    pub ignored: Vec<String>,
     /// Whether a `server-snippet` could not be translated.
     pub has_host_failure: bool,
 }
@@ -31,8 +46,7 @@ pub(super) struct Snippets {
 impl Snippets {
     /// Adds the directives of one annotation. After a failure, the routes of the Ingress must be denied.
     pub fn extend(&mut self, text: &str, context: SnippetContext) -> Result<(), String> {
-        let result = parser::parse(text)
-            .and_then(|all| all.iter().try_for_each(|directive| self.add(directive, context)));
+        let result = snippet::parse(text).and_then(|all| self.add_all(&all, context));
         self.has_host_failure |= result.is_err() && context == SnippetContext::Server;
         result
     }
@@ -51,9 +65,51 @@ impl Snippets {
         })
     }
 
-    fn add(&mut self, directive: &Directive, context: SnippetContext) -> Result<(), String> {
-        let words: Vec<&str> = directive.words.iter().map(String::as_str).collect();
-        match (&words[..], &directive.block) {
+    fn add_all(&mut self, directives: &[Statement], context: SnippetContext) -> Result<(), String> {
+        let (mut rewrites, mut has_returned) = (Vec::new(), false);
+        for directive in directives {
+            match (&words(directive)[..], context) {
+                // nginx never reaches a `rewrite` after a `return`.
+                (["rewrite", ..], SnippetContext::Server) if has_returned => {}
+                (["rewrite", regex, target, flag @ ..], SnippetContext::Server) if flag.len() <= 1 => {
+                    rewrites.push([(*regex).to_owned(), with_standard_variables(target), flag.concat()]);
+                }
+                (["proxy_set_header", name, value], SnippetContext::Auth)
+                    if is_sent_to_auth_service(name, value) => {}
+                ([name, ..], _) if directive.block.is_none() && self.skips(name) => {}
+                (words, SnippetContext::Auth) => return Err(unsupported(words)),
+                (words, _) => {
+                    has_returned |= words.first() == Some(&"return");
+                    self.add(words, directive.block.as_deref(), context)?;
+                }
+            }
+        }
+        if rewrites.len() > LOCATIONS_MAX {
+            return Err(format!("there are more than {LOCATIONS_MAX} rewrites"));
+        }
+        for (index, SnippetRoute { route, policy }) in
+            snippet::server_rewrites(&rewrites)?.into_iter().enumerate()
+        {
+            let conditions = route.r#match.clone().unwrap_or_default();
+            self.push_location(SnippetRoute { route, policy }, conditions, FIRST_REWRITE_PRIORITY - index)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a directive can be left out.
+    fn skips(&mut self, name: &str) -> bool {
+        let is_tuning = snippet::is_tuning(name);
+        self.ignored.extend((is_tuning && !SILENT_DIRECTIVES.contains(&name)).then(|| name.to_owned()));
+        is_tuning || SILENT_DIRECTIVES.contains(&name)
+    }
+
+    fn add(
+        &mut self,
+        words: &[&str],
+        block: Option<&[Statement]>,
+        context: SnippetContext,
+    ) -> Result<(), String> {
+        match (words, block) {
             (["location", pattern @ ..], Some(block)) => self.add_location(pattern, block)?,
             (["add_header", name, value] | ["add_header", name, value, "always"], None) => {
                 let earlier =
@@ -67,66 +123,84 @@ impl Snippets {
             (["proxy_hide_header" | "more_clear_headers", names @ ..], None) => {
                 names.iter().try_for_each(|name| set_header(&mut self.response_headers, name, ""))?;
             }
-            (["proxy_set_header", name, value], None) if is_set_by_gateway(name, value) => {}
+            (["proxy_set_header", name, value], None)
+                if snippet::is_redundant_header(name, &with_standard_variables(value)) => {}
             (["proxy_set_header", name, value], None) => set_header(&mut self.request_headers, name, value)?,
-            (["proxy_http_version", "1.1"], None) => {}
             (["return" | "deny", ..], None) if context == SnippetContext::Server => {
-                let route = parse_response(&words)?;
-                self.push_location(route, MatchSpec::default(), 4000)?;
+                let route = SnippetRoute { route: parse_response(words)?, policy: None };
+                self.push_location(route, MatchSpec::default(), SERVER_RESPONSE_PRIORITY)?;
             }
             (["return" | "deny", ..], None) => {
-                let route = parse_response(&words)?;
+                let route = parse_response(words)?;
                 self.response.get_or_insert(Box::new(route));
             }
-            _ => return Err(unsupported(&words)),
+            _ => return Err(unsupported(words)),
         }
         Ok(())
     }
 
-    fn add_location(&mut self, pattern: &[&str], block: &[Directive]) -> Result<(), String> {
+    fn add_location(&mut self, pattern: &[&str], block: &[Statement]) -> Result<(), String> {
         let mut responses = Vec::new();
         for directive in block {
-            let words: Vec<&str> = directive.words.iter().map(String::as_str).collect();
-            if !matches!(words[..], ["access_log" | "log_not_found", "off"]) {
-                responses.push((words.first() != Some(&"return"), parse_response(&words)?));
+            match &words(directive)[..] {
+                words if directive.block.is_some() => return Err(unsupported(words)),
+                [name, ..] if self.skips(name) => {}
+                // Such a location has no backend in nginx either.
+                ["allow", "all"] => responses.push((true, fixed_response(404))),
+                words => responses.push((words.first() != Some(&"return"), parse_response(words)?)),
             }
         }
-        // nginx evaluates `return` before `deny`.
+        // nginx evaluates `return` before `allow` and `deny`, of which the first applies.
         let (_, route) = responses
             .into_iter()
-            .min_by_key(|(is_deny, _)| *is_deny)
-            .ok_or("a `location` needs `return` or `deny all`")?;
-        let regex = |regex: String| match path_regex::check(&regex) {
-            Ok(()) => Ok(MatchSpec { path_regex: Some(regex), ..MatchSpec::default() }),
-            Err(_) => Err(format!("the expression of `location {}` is not supported", pattern.join(" "))),
+            .min_by_key(|(is_access_rule, _)| *is_access_rule)
+            .ok_or("a `location` needs `return`, `allow all` or `deny all`")?;
+        let is_valid = |conditions: &MatchSpec| {
+            conditions.path_regex.iter().all(|regex| path_regex::check(regex).is_ok())
         };
-        let prefix = |path: &str| regex(format!("{}.*", regex::escape(&normalize_path(path)?)));
-        // The route with the highest priority wins. These priorities reproduce the order in which nginx selects a location:
-        // exact paths first, then prefixes with `^~`, then expressions as they are written, and then the longest prefix.
+        let prefix = |path: &str| {
+            let path_regex = Some(format!("{}.*", regex::escape(&normalize_path(path)?)));
+            Ok::<_, String>(Some(MatchSpec { path_regex, ..MatchSpec::default() }))
+        };
         let (conditions, priority) = match *pattern {
-            ["=", path] => (exact_path(path)?, 3999),
-            ["^~", path] => (prefix(path)?, 2000 + path.len().min(999)),
-            ["~", text] => (regex(format!(".*?(?:{text}).*"))?, 1999 - self.locations.len()),
-            ["~*", text] => (regex(format!("(?i).*?(?:{text}).*"))?, 1999 - self.locations.len()),
-            [path] if path.starts_with('/') => (prefix(path)?, path.len().min(999)),
-            _ => return Err(format!("`location {}` is not supported", pattern.join(" "))),
+            ["=", path] => (Some(exact_path(path)?), EXACT_LOCATION_PRIORITY),
+            ["^~", path] => (prefix(path)?, PREFERRED_PREFIX_PRIORITY + path.len().min(PREFIX_PRIORITY_MAX)),
+            [sign @ ("~" | "~*"), regex] => {
+                (snippet::location_regex(regex, sign == "~*"), FIRST_REGEX_PRIORITY - self.locations.len())
+            }
+            [path] if path.starts_with('/') => (prefix(path)?, path.len().min(PREFIX_PRIORITY_MAX)),
+            _ => (None, 0),
         };
-        self.push_location(route, conditions, priority)
+        let conditions = conditions
+            .filter(is_valid)
+            .ok_or_else(|| format!("`location {}` is not supported", pattern.join(" ")))?;
+        self.push_location(SnippetRoute { route, policy: None }, conditions, priority)
     }
 
     fn push_location(
         &mut self,
-        route: RouteSpec,
+        mut location: SnippetRoute,
         conditions: MatchSpec,
         priority: usize,
     ) -> Result<(), String> {
         if self.locations.len() == LOCATIONS_MAX {
             return Err(format!("there are more than {LOCATIONS_MAX} locations"));
         }
-        let conditions = MatchSpec { priority: Some(priority as u64), ..conditions };
-        self.locations.push(RouteSpec { r#match: Some(conditions), ..route });
+        location.route.r#match = Some(MatchSpec { priority: Some(priority as u64), ..conditions });
+        self.locations.push(location);
         Ok(())
     }
+}
+
+fn words(directive: &Statement) -> Vec<&str> {
+    directive.words.iter().map(String::as_str).collect()
+}
+
+/// Replaces the variables that ingress-nginx defines with their counterparts in nginx.
+fn with_standard_variables(text: &str) -> String {
+    text.replace("$best_http_host", "$host")
+        .replace("$server_name", "$host")
+        .replace("$pass_access_scheme", "$scheme")
 }
 
 fn unsupported(words: &[&str]) -> String {
@@ -190,15 +264,16 @@ fn set_header(edit: &mut HeaderEditSpec, name: &str, value: &str) -> Result<(), 
     Ok(())
 }
 
-/// Returns whether `proxy_set_header` only requests what the gateway does anyway.
-fn is_set_by_gateway(name: &str, value: &str) -> bool {
-    match (name.to_ascii_lowercase().as_str(), value) {
-        ("host" | "x-forwarded-host", _) => value.strip_prefix('$').is_some_and(is_host_variable),
-        ("connection", _)
-        | ("upgrade", "$http_upgrade")
-        | ("x-real-ip", "$remote_addr")
-        | ("x-forwarded-for", "$remote_addr" | "$proxy_add_x_forwarded_for")
-        | ("x-forwarded-proto", "$scheme") => true,
-        _ => false,
-    }
+/// Returns whether the gateway's requests to an authentication service have this header anyway.
+fn is_sent_to_auth_service(name: &str, value: &str) -> bool {
+    let value = with_standard_variables(value).replace("$http_host", "$host");
+    matches!(
+        (name.to_ascii_lowercase().as_str(), value.as_str()),
+        ("x-forwarded-host", "$host")
+            | ("x-forwarded-proto", "$scheme")
+            | ("x-forwarded-uri", "$request_uri")
+            | ("x-forwarded-method" | "x-original-method", "$request_method")
+            | ("x-forwarded-for", "$remote_addr" | "$proxy_add_x_forwarded_for")
+            | ("x-original-url", "$scheme://$host$request_uri")
+    )
 }

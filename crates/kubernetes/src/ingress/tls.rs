@@ -11,7 +11,7 @@ use super::{
     paths::Path,
 };
 use crate::{
-    part::PartBuilder,
+    part::{DEFERRED_SECRET, KeyPair, PartBuilder},
     resources::{Kind, ObjectId, QualifiedName},
 };
 
@@ -100,12 +100,13 @@ fn certificate(builder: &mut PartBuilder<'_>, host: &Host<'_>, source: &Host<'_>
             .filter_map(|entry| entry.secret_name.as_deref());
         for name in secrets.filter(|name| !name.is_empty()) {
             let name = QualifiedName::new(ingress.namespace(), name);
-            let ignored_update = builder.ignored_update(&name);
             match add_certificate(builder, name, &host.name, is_listed) {
-                Ok(certificate) => {
+                Ok(KeyPair { reference, ignored_update }) => {
                     ignored_update.into_iter().for_each(|message| ingress.warn(Reason::Differs, message));
-                    return Some(certificate);
+                    return Some(reference);
                 }
+                // Thousands of events about a state that ends by itself would only delay the statuses.
+                Err((_, problem)) if problem == DEFERRED_SECRET => {}
                 Err(failure) => failures.push((ingress, failure)),
             }
         }
@@ -121,16 +122,17 @@ fn add_certificate(
     name: QualifiedName,
     host: &str,
     is_listed: bool,
-) -> Result<String, (Reason, String)> {
+) -> Result<KeyPair<String>, (Reason, String)> {
     let id = ObjectId { kind: Kind::Secret, name };
     let secret = builder.contents(&id).map_err(|problem| (Reason::MissingCertificate, problem))?;
-    if let Ok(certificate) = secret.spec.certificate() {
+    match secret.spec.certificate() {
+        Ok(certificate) if certificate.covers(host) => {}
         // ingress-nginx also accepts a certificate that has its host only in the common name.
-        let is_usable =
-            certificate.covers(host) || (is_listed && certificate.covered_names().next().is_none());
-        if !is_usable {
-            return Err((Reason::Differs, format!("the certificate in {id} does not cover this host")));
-        }
+        Ok(certificate) if is_listed && certificate.covered_names().next().is_none() => {}
+        Ok(_) => return Err((Reason::Differs, format!("the certificate in {id} does not cover this host"))),
+        // The Secret was already invalid when this controller started.
+        Err(_) if builder.is_served_with(host, &id.name) => {}
+        Err(problem) => return Err((Reason::Differs, format!("{id}: {problem}"))),
     }
     builder.add_certificate(&id.name).map_err(|problem| (Reason::Differs, problem))
 }

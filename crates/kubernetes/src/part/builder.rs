@@ -11,7 +11,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 use super::{
     cache::TranslationCache,
     names::entry_name,
-    output::Part,
+    output::{Part, StreamOwner},
     rejections::{HostAndPath, Rejections, host_and_path, match_same_requests},
     values::fixed_response,
 };
@@ -117,6 +117,16 @@ impl<'a> PartBuilder<'a> {
 
     pub fn add_listener(&mut self, name: String, listener: ListenerSpec) {
         self.part.document.listeners.insert(name, listener);
+    }
+
+    /// Attributes the entry for a server name of a listener to the current owner.
+    pub fn claim_server_name(&mut self, listener: &str, server_name: &str) {
+        let (listener, server_name) = (listener.to_owned(), server_name.to_owned());
+        self.part.stream_owners.extend(self.owner.clone().map(|owner| StreamOwner {
+            listener,
+            server_name,
+            owner,
+        }));
     }
 
     /// Adds a policy and returns its name. Equal policies with the same label share one entry.

@@ -63,8 +63,9 @@ impl TranslationCache {
         shared_policies: &BTreeSet<String>,
         rejections: &Rejections,
     ) {
+        let active = (rejections.active.lacks_format_9, &rejections.active.buffering_policies);
         let shared_inputs =
-            self.hasher.hash_one((snapshot.shared_revision, shared_policies, rejections.revision));
+            self.hasher.hash_one((snapshot.shared_revision, shared_policies, rejections.revision, active));
         self.previous = std::mem::take(&mut self.current);
         if std::mem::replace(&mut self.shared_inputs, shared_inputs) != shared_inputs {
             self.previous.clear();

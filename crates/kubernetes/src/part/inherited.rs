@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use gogate_config::spec::{ServiceSpec, StreamShareSpec};
+use gogate_config::spec::{ListenerSpec, ServiceSpec};
 
 use super::{backends::PortSelector, builder::PartBuilder, output::Part};
 use crate::resources::transport::Transport;
 
-/// The splits that an earlier leader has given to UDP listeners, by the name of the listener.
+/// The `split` and `responses` that an earlier leader has given to UDP listeners, by the name of the listener.
 #[derive(Default)]
-pub(crate) struct InheritedUdpSplits(pub BTreeMap<String, Vec<StreamShareSpec>>);
+pub(crate) struct InheritedUdpSplits(pub BTreeMap<String, ListenerSpec>);
 
 impl InheritedUdpSplits {
     /// Restores the split of each listener in `part` for which no readable route has had a backend. `builder` must be empty.
@@ -26,9 +26,10 @@ impl InheritedUdpSplits {
             return;
         }
         let backends = all_udp_backends(builder);
-        for (name, split) in &self.0 {
+        for (name, inherited) in &self.0 {
             let Some(listener) = part.document.listeners.get_mut(name) else { continue };
-            listener.split.clone_from(split);
+            listener.split.clone_from(&inherited.split);
+            listener.responses = inherited.responses;
             for share in &mut listener.split {
                 // As in a translation, the share of a Service that no longer exists is dropped.
                 share.service = share.service.take().and_then(|name| {

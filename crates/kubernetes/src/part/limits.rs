@@ -1,7 +1,10 @@
 //! Decides which objects are left out when the part exceeds one of the gateway's limits. Older objects win, so that nothing
-//! that is added can displace what is already served.
+//! that is added can displace what is already served. The only exception is a reserve for small namespaces, which others can borrow.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    ops::Add,
+};
 
 use gogate_config::TEXT_BYTES_MAX;
 use serde_json::Value;
@@ -19,10 +22,59 @@ pub(crate) const SECRETS_BEFORE_FORMAT_8_MAX: usize = 1800;
 /// protects the controller's memory because it applies before the routes are generated.
 const NAMESPACE_ROUTES_MAX: usize = 30_000;
 
-/// The shares of a full part, in percent, up to which the objects of any namespace and of a small namespace are admitted.
-const SHARED_PERCENT: usize = 80;
-const RESERVED_PERCENT: usize = 90;
-const SMALL_NAMESPACE_BYTES_MAX: usize = 64 << 10;
+/// The gateway stores an entry with about this many bytes more than its JSON has, most of them for the name of the part.
+const ENTRY_OVERHEAD_BYTES: usize = 24;
+
+/// The objects of a namespace count as small until they have this size together.
+const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100 };
+/// The limit of a part is divided by this number to get the reserve for small objects.
+const RESERVE_DIVISOR: usize = 5;
+
+/// How much a document, or an object's entries, use of the gateway's limits.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Size {
+    bytes: usize,
+    /// The number of references to stored secrets.
+    references: usize,
+}
+
+impl Size {
+    /// A document may have 16,000 references. The rest is for the operator's parts.
+    pub const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000 };
+
+    pub fn of_document(document: &Value) -> Self {
+        let count = |section: &Value| {
+            section.as_array().map(Vec::len).or(section.as_object().map(serde_json::Map::len))
+        };
+        let entries: usize =
+            document.as_object().into_iter().flat_map(|sections| sections.values()).filter_map(count).sum();
+        Self::of_json(document, entries * ENTRY_OVERHEAD_BYTES)
+    }
+
+    fn of_json(value: &Value, further_bytes: usize) -> Self {
+        let text = value.to_string();
+        Self { bytes: text.len() + further_bytes, references: text.matches("\"${secret:").count() }
+    }
+
+    pub fn fits_into(self, limit: Self) -> bool {
+        self.bytes <= limit.bytes && self.references <= limit.references
+    }
+
+    fn without(self, other: Self) -> Self {
+        Self {
+            bytes: self.bytes.saturating_sub(other.bytes),
+            references: self.references.saturating_sub(other.references),
+        }
+    }
+}
+
+impl Add for Size {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, references: self.references + other.references }
+    }
+}
 
 /// Counts the routes of each namespace's objects, which must be admitted oldest first.
 #[derive(Default)]
@@ -38,9 +90,10 @@ impl<'a> RouteQuota<'a> {
     ) -> Result<(), String> {
         if rejections.is_oversized(object) {
             return Err(format!(
-                "the routes of all objects exceed the limit of {} MiB, and older objects and small namespaces take precedence; \
-                 remove unused hosts and paths, or use prefixes and wildcards",
-                TEXT_BYTES_MAX >> 20
+                "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, and older objects and small \
+                 namespaces take precedence; remove unused hosts and paths, or use prefixes and wildcards",
+                Size::PART_MAX.bytes >> 20,
+                Size::PART_MAX.references
             ));
         }
         let used = self.0.entry(object.namespace()).or_default();
@@ -58,7 +111,7 @@ impl<'a> RouteQuota<'a> {
 impl Rejections {
     /// Rejects the secrets of the newest objects beyond `limit`, and returns whether there were any.
     pub(crate) fn record_excess_secrets(&mut self, part: &Part, limit: usize) -> bool {
-        if part.secrets.len() <= limit {
+        if part.secret_owners.len() <= limit {
             return false;
         }
         let mut secrets: Vec<_> = part.secret_owners.iter().map(|(name, owner)| (owner, name)).collect();
@@ -72,59 +125,148 @@ impl Rejections {
         true
     }
 
-    /// Rejects objects if the part is too large for one request, and returns whether any was rejected.
-    pub(crate) fn record_excess_bytes(&mut self, part: &Part) -> bool {
-        json_bytes(&part.document.to_json()) > TEXT_BYTES_MAX && self.shrink(part)
+    /// Returns the size of the part. Returns `None` if the part is too large, and objects were rejected for that reason.
+    pub(crate) fn measure_or_shrink(&mut self, part: &Part) -> Option<Size> {
+        let document = part.document.to_json();
+        let size = Size::of_document(&document);
+        let has_shrunk =
+            !size.fits_into(Size::PART_MAX) && self.shrink_to(Size::PART_MAX, part, &document, size);
+        (!has_shrunk).then_some(size)
     }
 
-    /// Rejects enough objects that a part which is too large leaves space for small namespaces. Returns whether any object was
-    /// rejected.
+    /// Rejects a fifth of a part that the gateway has refused as too large, because other parts leave less space than the limit.
+    /// Returns whether any object was rejected.
     pub(crate) fn shrink(&mut self, part: &Part) -> bool {
         let document = part.document.to_json();
-        let sizes = bytes_by_owner(part, &document);
-        // Entries without an owner, such as listeners, grow with the routes, so the routes' share of the limit is proportional.
-        let (total, attributed) = (json_bytes(&document), sizes.values().sum::<usize>());
-        let capacity = attributed * total.min(TEXT_BYTES_MAX) / total;
-        let (mut used, mut by_namespace, mut has_progress) = (0, HashMap::<&str, usize>::new(), false);
-        for (owner, bytes) in sizes {
-            let namespace = by_namespace.entry(&owner.id.name.namespace).or_default();
-            let is_small = *namespace + bytes <= SMALL_NAMESPACE_BYTES_MAX;
-            if (used + bytes) * 100 <= capacity * if is_small { RESERVED_PERCENT } else { SHARED_PERCENT } {
-                used += bytes;
-                *namespace += bytes;
-            } else {
-                has_progress |= self.record_oversized(owner);
-            }
+        let size = Size::of_document(&document);
+        self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
+    }
+
+    fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
+        let sizes: Vec<_> = sizes_by_owner(part, document).into_iter().collect();
+        let shared = sizes.iter().fold(total, |rest, (_, size)| rest.without(*size));
+        let objects: Vec<_> =
+            sizes.iter().map(|(owner, size)| (owner.id.name.namespace.as_str(), *size)).collect();
+        let mut has_progress = false;
+        for index in excess_objects(&objects, limit.without(shared)) {
+            has_progress |= self.record_oversized(sizes[index].0);
         }
         has_progress
     }
 }
 
-/// Returns the size of each object's routes, with the services and policies that no older object uses.
-fn bytes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, usize> {
-    let mut routes: Vec<_> = part
-        .route_owners
-        .iter()
-        .enumerate()
-        .filter_map(|(index, owner)| Some((owner.as_deref()?, index)))
-        .collect();
-    routes.sort_unstable();
-    let (mut sizes, mut counted) = (BTreeMap::new(), HashSet::new());
-    for (owner, index) in routes {
-        let route = &part.document.routes[index];
-        let shares = route.split.iter();
-        let services = route.service.iter().chain(shares.clone().flat_map(|share| &share.service));
-        let policies = route.policies.iter().chain(shares.flat_map(|share| &share.policies));
-        let entries = services.map(|name| ("services", name)).chain(policies.map(|name| ("policies", name)));
-        let entry_bytes: usize = entries
-            .filter(|entry| counted.insert(*entry))
-            .map(|(section, name)| name.len() + json_bytes(&document[section][name]))
-            .sum();
-        *sizes.entry(owner).or_default() += json_bytes(&document["routes"][index]) + entry_bytes;
+/// Returns the indexes of the objects that do not fit into `capacity`. `objects` has the namespace and size of each, oldest first.
+fn excess_objects(objects: &[(&str, Size)], capacity: Size) -> Vec<usize> {
+    let reserve =
+        Size { bytes: capacity.bytes / RESERVE_DIVISOR, references: capacity.references / RESERVE_DIVISOR };
+    let (mut used, mut by_namespace, mut others) =
+        (Size::default(), HashMap::<&str, Size>::new(), Vec::new());
+    for (index, &(namespace, size)) in objects.iter().enumerate() {
+        let of_namespace = by_namespace.entry(namespace).or_default();
+        *of_namespace = *of_namespace + size;
+        if of_namespace.fits_into(SMALL_NAMESPACE_MAX) && (used + size).fits_into(reserve) {
+            used = used + size;
+        } else {
+            others.push(index);
+        }
+    }
+    others.retain(|index| {
+        let with_object = used + objects[*index].1;
+        let fits = with_object.fits_into(capacity);
+        used = if fits { with_object } else { used };
+        !fits
+    });
+    others
+}
+
+/// Returns the size of each object's routes and server names, with the other entries that no older object uses.
+fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, Size> {
+    let spec = &part.document;
+    // Each item has the owner, and a path to an entry of the JSON document.
+    let mut entries: Vec<(&Owner, [&str; 2])> = Vec::new();
+    let mut server_names: Vec<(&Owner, &str, &str)> = Vec::new();
+    let mut sizes = BTreeMap::<_, Size>::new();
+    let mut add = |owner, size| {
+        let sum = sizes.entry(owner).or_default();
+        *sum = *sum + size;
+    };
+    for (index, (route, owner)) in spec.routes.iter().zip(&part.route_owners).enumerate() {
+        let Some(owner) = owner.as_deref() else { continue };
+        add(owner, Size::of_json(&document["routes"][index], ENTRY_OVERHEAD_BYTES));
+        let services = route.service.iter().chain(route.split.iter().flat_map(|share| &share.service));
+        entries.extend(services.map(|name| (owner, ["services", name.as_str()])));
+        for name in route.policies.iter().chain(route.split.iter().flat_map(|share| &share.policies)) {
+            let budget =
+                spec.policies.get(name).and_then(|policy| policy.rate_limit.as_ref()?.budget.as_deref());
+            entries.push((owner, ["policies", name]));
+            entries.extend(budget.map(|name| (owner, ["budgets", name])));
+        }
+        if let Some(host) = route.r#match.as_ref().and_then(|conditions| conditions.host.as_deref()) {
+            server_names.extend(route.listeners.iter().map(|listener| (owner, listener.as_str(), host)));
+        }
+    }
+    server_names
+        .extend(part.stream_owners.iter().map(|own| (&*own.owner, &*own.listener, &*own.server_name)));
+    server_names.sort_unstable();
+    let mut counted_names = HashSet::new();
+    for (owner, listener, host) in server_names {
+        let entry = spec.listeners.get(listener).and_then(|own| own.server_names.get(host));
+        let Some(entry) = entry.filter(|_| counted_names.insert((listener, host))) else { continue };
+        add(owner, Size::of_json(&document["listeners"][listener]["server_names"][host], host.len()));
+        entries.extend(entry.certificates.iter().map(|name| (owner, ["certificates", name.as_str()])));
+        let services = entry.service.iter().chain(entry.split.iter().flat_map(|share| &share.service));
+        entries.extend(services.map(|name| (owner, ["services", name.as_str()])));
+    }
+    entries.sort_unstable();
+    let mut counted_entries = HashSet::new();
+    for (owner, [section, name]) in entries.into_iter().filter(|(_, path)| counted_entries.insert(*path)) {
+        add(owner, Size::of_json(&document[section][name], name.len() + ENTRY_OVERHEAD_BYTES));
     }
     sizes
 }
 
-fn json_bytes(value: &Value) -> usize {
-    value.to_string().len()
+#[cfg(test)]
+mod tests {
+    use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+    use super::*;
+
+    #[test]
+    fn a_newer_object_displaces_nothing_unless_it_takes_back_the_reserve() {
+        let mut rejections = 0;
+        for seed in 0..1500 {
+            let (mut random, mut objects) = (StdRng::seed_from_u64(seed), Vec::new());
+            let mut before = Vec::new();
+            for _ in 0..12 {
+                let namespace = *["a", "b", "c", "d", "e"].choose(&mut random).unwrap();
+                let scale = *[1, 1000].choose(&mut random).unwrap();
+                let size = Size {
+                    bytes: random.random_range(1..5000) * scale,
+                    references: random.random_range(0..8) * scale,
+                };
+                objects.push((namespace, size));
+                let own = objects.iter().filter(|object| object.0 == namespace);
+                let is_small =
+                    own.fold(Size::default(), |sum, object| sum + object.1).fits_into(SMALL_NAMESPACE_MAX);
+                let after = excess_objects(&objects, Size::PART_MAX);
+                let admitted = (0..objects.len()).filter(|index| !after.contains(index));
+                assert!(
+                    admitted
+                        .fold(Size::default(), |sum, index| sum + objects[index].1)
+                        .fits_into(Size::PART_MAX)
+                );
+                if is_small {
+                    assert!(!after.contains(&(objects.len() - 1)), "seed {seed}");
+                } else {
+                    assert!(
+                        after.iter().all(|index| before.contains(index) || *index == objects.len() - 1),
+                        "seed {seed}"
+                    );
+                }
+                before = after;
+            }
+            rejections += before.len();
+        }
+        assert!(rejections > 1000, "only {rejections} objects were rejected");
+    }
 }

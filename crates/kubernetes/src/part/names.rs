@@ -22,3 +22,10 @@ pub(crate) fn entry_name(label: &str, content: &impl Debug) -> String {
     let readable: String = label.chars().map(sanitize).take(LABEL_BYTES_MAX).collect();
     format!("{PREFIX}{readable}.{}", short_hash(&(label, content)))
 }
+
+/// Returns the beginning that a generated name shares with all names of the same label. Returns `None` if the label may have been
+/// truncated, so that other labels can have the same beginning.
+pub(crate) fn label_prefix_of(name: &str) -> Option<&str> {
+    let (labelled, _hash) = name.rsplit_once('.')?;
+    (labelled.len() < PREFIX.len() + LABEL_BYTES_MAX).then(|| &name[..=labelled.len()])
+}

@@ -24,6 +24,18 @@ pub struct Part {
     pub(crate) assumed_outages: BTreeMap<EndpointSource, bool>,
     /// The owner of each route, in the order of the routes. Entries that all objects share have no owner.
     pub(crate) route_owners: Vec<Option<Arc<Owner>>>,
-    /// The oldest object that uses each stored secret.
+    /// The oldest object that uses each stored secret, or that waits for a deferred secret.
     pub(crate) secret_owners: BTreeMap<String, Option<Arc<Owner>>>,
+    /// The stored secrets that hold a certificate and its key. An earlier version that stays in use is not among `secrets`.
+    pub(crate) key_pairs: BTreeSet<String>,
+    /// The entries that TLSRoutes, TCPRoutes and UDPRoutes have added to their listeners.
+    pub(crate) stream_owners: Vec<StreamOwner>,
+}
+
+/// The route that receives the streams for one server name of a listener.
+#[derive(Clone)]
+pub(crate) struct StreamOwner {
+    pub listener: String,
+    pub server_name: String,
+    pub owner: Arc<Owner>,
 }

@@ -10,6 +10,7 @@ use gogate_config::{
     spec::{DocumentSpec, RouteSpec, ServiceSpec},
 };
 
+use super::{active::ActiveDocument, output::Part};
 use crate::resources::object::{Object, Owner};
 
 /// The entries that the gateway has refused, with the reasons.
@@ -25,6 +26,10 @@ pub struct Rejections {
     oversized: HashSet<u64>,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
+    /// The new secrets that the part cannot use yet, because they wait to be stored.
+    deferred_secrets: HashSet<String>,
+    /// The gateway that has refused the entries.
+    pub(crate) active: ActiveDocument,
     /// A random number that changes with every change of the rejections. It is 0 before the first rejection.
     pub(super) revision: u64,
 }
@@ -62,9 +67,14 @@ fn new_revision() -> u64 {
 }
 
 impl Rejections {
-    /// Records a problem at a key path of `document`, such as `routes[3].match`. Returns `false` if the path
+    pub(crate) fn beside(active: ActiveDocument) -> Self {
+        Self { active, ..Self::default() }
+    }
+
+    /// Records a problem at a key path of the document, such as `routes[3].match`. Returns `false` if the path
     /// names no entry.
-    pub(crate) fn record_problem(&mut self, document: &DocumentSpec, path: &str, problem: &str) -> bool {
+    pub(crate) fn record_problem(&mut self, part: &Part, path: &str, problem: &str) -> bool {
+        let document = &part.document;
         let describe = |key: &str| match key.trim_start_matches('.') {
             "" => problem.to_owned(),
             key => format!("{key}: {problem}"),
@@ -73,8 +83,7 @@ impl Rejections {
             let Some(route) = index.parse().ok().and_then(|index: usize| document.routes.get(index)) else {
                 return false;
             };
-            let oversized =
-                if key.is_empty() { routes_beyond_regex_limit(document, route) } else { Vec::new() };
+            let oversized = if key.is_empty() { routes_beyond_regex_limit(part, route) } else { Vec::new() };
             if !oversized.is_empty() {
                 for route in oversized {
                     self.record_route(route, describe(key), Cause::Match);
@@ -173,6 +182,22 @@ impl Rejections {
         self.entries.entry(name.to_owned()).or_insert(reason);
     }
 
+    /// Lets the next translation submit a refused entry again.
+    pub(crate) fn forget_entry(&mut self, name: &str) {
+        self.revision = new_revision();
+        self.entries.remove(name);
+    }
+
+    pub(crate) fn set_deferred_secrets(&mut self, names: HashSet<String>) {
+        if names != self.deferred_secrets {
+            (self.deferred_secrets, self.revision) = (names, new_revision());
+        }
+    }
+
+    pub(super) fn is_deferred(&self, secret: &str) -> bool {
+        self.deferred_secrets.contains(secret)
+    }
+
     /// Forgets conflicts between routes, because a change to any other route may resolve them.
     pub(crate) fn forget_conflicts(&mut self) {
         let before = self.routes.len();
@@ -204,8 +229,9 @@ impl Rejections {
 }
 
 /// If the regular expressions of a host are too large together, the gateway reports only the host's last route.
-/// Returns all routes that do not fit, because removing one route per attempt could take hundreds of attempts.
-fn routes_beyond_regex_limit<'a>(document: &'a DocumentSpec, refused: &RouteSpec) -> Vec<&'a RouteSpec> {
+/// Returns all routes that do not fit, because removing one route per attempt could take hundreds of attempts. The routes of older
+/// objects take precedence.
+fn routes_beyond_regex_limit<'a>(part: &'a Part, refused: &RouteSpec) -> Vec<&'a RouteSpec> {
     let Some(own) = &refused.r#match else { return Vec::new() };
     let regex_of_host = |route: &'a RouteSpec| {
         let conditions = route
@@ -214,10 +240,14 @@ fn routes_beyond_regex_limit<'a>(document: &'a DocumentSpec, refused: &RouteSpec
             .filter(|other| other.host == own.host && other.one_level == own.one_level)?;
         Some((route, conditions.path_regex.as_deref()?))
     };
-    let (mut routes, regexes): (Vec<_>, Vec<_>) = document.routes.iter().filter_map(regex_of_host).unzip();
-    if routes.last() != Some(&refused) {
+    let owned = part.document.routes.iter().zip(&part.route_owners);
+    let mut of_host: Vec<_> =
+        owned.filter_map(|(route, owner)| Some((owner, regex_of_host(route)?))).collect();
+    if of_host.last().is_none_or(|(_, (last, _))| *last != refused) {
         return Vec::new();
     }
+    of_host.sort_by_key(|(owner, _)| *owner);
+    let (mut routes, regexes): (Vec<_>, Vec<_>) = of_host.into_iter().map(|(_, entry)| entry).unzip();
     // Invalid expressions are reported separately, and take no space.
     let valid: Vec<_> =
         regexes.into_iter().map(|regex| path_regex::check(regex).is_ok().then_some(regex)).collect();

@@ -19,6 +19,16 @@ use crate::resources::{
     secret::Contents,
 };
 
+/// The problem of an object whose Secret is in the controller's backlog.
+pub(crate) const DEFERRED_SECRET: &str = "the Secret waits to be copied to the gateway, behind many others";
+
+/// The certificate and key of a TLS Secret, as a stored secret or as the name of a certificate.
+pub(crate) struct KeyPair<T> {
+    pub reference: T,
+    /// The reason why the pair is that of an earlier version of the Secret.
+    pub ignored_update: Option<String>,
+}
+
 impl<'a> PartBuilder<'a> {
     /// Looks up a Secret or ConfigMap, and makes the controller watch that object.
     pub fn contents(&mut self, id: &ObjectId) -> Result<&'a Object<Contents>, String> {
@@ -37,6 +47,9 @@ impl<'a> PartBuilder<'a> {
         // The UID salts the hash, so that the name does not help to guess a password.
         let name = self.accepted_name(&id.name.to_string(), &(&source.uid, sha256_hex(value.as_bytes())))?;
         self.record_secret_owner(&name, self.owner.clone());
+        if self.rejections.is_deferred(&name) {
+            return Err(DEFERRED_SECRET.into());
+        }
         self.part.secrets.insert(name.clone(), value);
         Ok(Credential::Stored(name))
     }
@@ -48,34 +61,55 @@ impl<'a> PartBuilder<'a> {
         }
     }
 
-    /// Returns a warning if the certificate of a TLS Secret is that of an earlier version of the Secret.
-    pub fn ignored_update(&self, name: &QualifiedName) -> Option<String> {
-        let secret = self.snapshot.contents(&ObjectId { kind: Kind::Secret, name: name.clone() })?;
-        let problem = secret.spec.ignored_update.as_ref()?;
-        Some(format!(
-            "{}: {problem}; the previous certificate is served until the controller restarts",
-            secret.id
-        ))
+    /// Stores the certificate chain and the private key of a TLS Secret together. If the Secret is invalid or cannot be stored, the
+    /// pair that the gateway already has from it stays in use.
+    pub fn add_key_pair(&mut self, name: &QualifiedName) -> Result<KeyPair<Credential>, String> {
+        let Object { id, spec, .. } = self.contents(&ObjectId { kind: Kind::Secret, name: name.clone() })?;
+        let (reference, problem) = match self.add_current_key_pair(id) {
+            Ok(reference) => {
+                (reference, spec.ignored_update.as_ref().map(|problem| format!("{id}: {problem}")))
+            }
+            Err(problem) => {
+                let previous = self.rejections.active.key_pair_of(name);
+                let Some(previous) = previous.filter(|stored| self.rejections.check_entry(stored).is_ok())
+                else {
+                    return Err(problem);
+                };
+                (Credential::Stored(previous.clone()), (problem != DEFERRED_SECRET).then_some(problem))
+            }
+        };
+        if let Credential::Stored(stored) = &reference {
+            self.part.key_pairs.insert(stored.clone());
+        }
+        let ignored_update = problem.map(|problem| format!("{problem}; the previous certificate is served"));
+        Ok(KeyPair { reference, ignored_update })
     }
 
-    /// Stores the certificate chain and the private key of a TLS Secret together.
-    pub fn add_key_pair(&mut self, name: &QualifiedName) -> Result<Credential, String> {
-        let secret = self.contents(&ObjectId { kind: Kind::Secret, name: name.clone() })?;
-        secret.spec.certificate().map_err(|problem| format!("{}: {problem}", secret.id))?;
+    fn add_current_key_pair(&mut self, id: &ObjectId) -> Result<Credential, String> {
+        let secret = self.contents(id)?;
+        secret.spec.certificate().map_err(|problem| format!("{id}: {problem}"))?;
         self.add_secret(
             secret,
             format!("{}\n{}", secret.spec.value("tls.crt")?, secret.spec.value("tls.key")?),
         )
     }
 
+    /// Returns whether the gateway serves `host` with a certificate from this TLS Secret.
+    pub fn is_served_with(&self, host: &str, secret: &QualifiedName) -> bool {
+        let active = &self.rejections.active;
+        active
+            .key_pair_of(secret)
+            .is_some_and(|pair| active.served_hosts.contains(&(pair.clone(), host.to_owned())))
+    }
+
     /// Adds a TLS Secret as a certificate for listeners, and returns the certificate's name.
-    pub fn add_certificate(&mut self, secret: &QualifiedName) -> Result<String, String> {
-        let pair = self.add_key_pair(secret)?;
+    pub fn add_certificate(&mut self, secret: &QualifiedName) -> Result<KeyPair<String>, String> {
+        let KeyPair { reference: pair, ignored_update } = self.add_key_pair(secret)?;
         let name = self.accepted_name(&secret.to_string(), &pair)?;
         let certificate =
             CertificateSpec { cert: Some(pair.clone()), key: Some(pair), ..CertificateSpec::default() };
         self.part.document.certificates.insert(name.clone(), certificate);
-        Ok(name)
+        Ok(KeyPair { reference: name, ignored_update })
     }
 
     /// Adds a certificate from the cluster's own CA, for hosts that have no other, and returns its name.

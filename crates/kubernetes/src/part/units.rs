@@ -66,6 +66,8 @@ impl PartBuilder<'_> {
             assumed_outages,
             route_owners,
             secret_owners,
+            key_pairs,
+            stream_owners,
         } = part;
         let own = &mut self.part;
         for (name, service) in &document.services {
@@ -79,6 +81,8 @@ impl PartBuilder<'_> {
         own.document.budgets.extend(document.budgets.clone());
         own.document.certificates.extend(document.certificates.clone());
         own.secrets.extend(secrets.clone());
+        own.key_pairs.extend(key_pairs.iter().cloned());
+        own.stream_owners.extend_from_slice(stream_owners);
         own.referenced.extend(referenced.iter().cloned());
         own.assumed_outages.extend(assumed_outages.clone());
         for (name, owner) in secret_owners {

@@ -65,10 +65,10 @@ impl Kind {
         !matches!(self, Self::Namespace | Self::IngressClass | Self::GatewayClass)
     }
 
-    /// Returns whether the controller must work without the permission for this kind, because the role of an earlier release
-    /// lacks that permission.
+    /// Returns whether the controller works without the permission for this kind. Other objects do not depend on such a kind,
+    /// whereas a missing BackendTLSPolicy, for example, would send their requests without encryption.
     pub(crate) fn is_optional(self) -> bool {
-        matches!(self, Self::UdpRoute)
+        matches!(self, Self::GrpcRoute | Self::TlsRoute | Self::TcpRoute | Self::UdpRoute | Self::ListenerSet)
     }
 
     /// Returns whether objects of this kind are read only when another object refers to them.

@@ -1,12 +1,16 @@
 //! Builds a snapshot with one Gateway, and inspects its translation.
 
-use std::collections::BTreeSet;
+use std::{
+    cell::RefCell,
+    collections::{BTreeSet, HashMap},
+};
 
 use gogate_kubernetes::{
     resources::{Change, GATEWAY_GROUP, Kind, ObjectId, QualifiedName, Snapshot},
     settings::Settings,
     translate::{Translation, Translator},
 };
+use regex::Regex;
 use serde_json::{Value, json};
 
 pub struct Cluster {
@@ -95,6 +99,42 @@ impl Cluster {
         let routes = self.document()["routes"].as_array().cloned().unwrap_or_default();
         routes.into_iter().filter(|route| is_named_after(&route["name"], name)).collect()
     }
+}
+
+/// Returns the seeds of a property test. `TENANT_SEEDS=1500` sets their number for a longer run.
+#[expect(clippy::disallowed_methods, reason = "the variable selects a longer run")]
+pub fn seeds(default: u64) -> std::ops::Range<u64> {
+    0..std::env::var("TENANT_SEEDS").map_or(default, |number| number.parse().unwrap())
+}
+
+/// Compiles each expression only once, because compiling is slow without optimisation.
+pub fn is_match(regex: &str, path: &str) -> bool {
+    thread_local!(static COMPILED: RefCell<HashMap<String, Regex>> = RefCell::default());
+    COMPILED.with_borrow_mut(|compiled| {
+        compiled
+            .entry(regex.to_owned())
+            .or_insert_with(|| Regex::new(&format!("^(?:{regex})$")).unwrap())
+            .is_match(path)
+    })
+}
+
+/// Returns the rank of a route's `match` among those of one host, or `None` if a request for `path` does not meet its paths.
+pub fn rank_for_path(conditions: &Value, path: &str) -> Option<(Option<u64>, usize)> {
+    let specificity = match ["path", "path_prefix", "path_regex"].map(|key| conditions[key].as_str()) {
+        [Some(exact), ..] => (exact == path).then_some(usize::MAX),
+        [_, Some(prefix), _] => format!("{path}/").starts_with(&format!("{prefix}/")).then_some(prefix.len()),
+        [.., Some(regex)] => is_match(regex, path).then_some(1),
+        _ => Some(0),
+    };
+    let mut exclusions = conditions["not"].as_array().into_iter().flatten();
+    let is_excluded =
+        exclusions.any(|excluded| !has_other_conditions(excluded) && rank_for_path(excluded, path).is_some());
+    Some((conditions["priority"].as_u64(), specificity?)).filter(|_| !is_excluded)
+}
+
+/// Returns whether a `match` needs more than a plain GET request.
+fn has_other_conditions(conditions: &Value) -> bool {
+    ["methods", "headers", "headers_regex"].iter().any(|key| !conditions[key].is_null())
 }
 
 pub fn id(kind: Kind, name: &str) -> ObjectId {

@@ -39,7 +39,10 @@ fn change_one_object(cluster: &mut Cluster, rng: &mut StdRng) {
         0..3 => cluster.ingress(&name, &rule, annotations),
         3 => cluster.tls_ingress(&name, &rule, annotations),
         4..6 => {
-            let matches = format!("[{{ path: {{ value: '{path}' }} }}]");
+            let matches = match rng.random_range(0..3) {
+                0 => "[{ path: { type: RegularExpression, value: '/c.*' } }]".to_owned(),
+                _ => format!("[{{ path: {{ value: '{path}' }} }}]"),
+            };
             cluster.route(
                 &name,
                 &format!("[{{ matches: {matches}, backendRefs: [{{ name: {service}, port: 80 }}] }}]"),

@@ -1,10 +1,9 @@
 //! Builds Ingresses, and looks up the routes that they produce.
 
 use gogate_kubernetes::resources::Kind;
-use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, id};
+use crate::harness::{Cluster, id, rank_for_path};
 
 type Annotations<'a> = &'a [(&'a str, &'a str)];
 
@@ -52,17 +51,10 @@ impl Cluster {
     /// Selects among the HTTPS routes that name exactly this host, by the gateway's precedence of paths.
     pub fn matching_route(&self, url: &str) -> Value {
         let (host, path) = url.split_at(url.find('/').unwrap());
-        let rank = |route: &Value| match ["path", "path_prefix", "path_regex"]
-            .map(|key| route["match"][key].as_str())
-        {
-            _ if route["match"]["host"].as_str().unwrap_or_default() != host => None,
-            _ if !route["listeners"].as_array()?.contains(&json!("k8s.ingress-https")) => None,
-            [Some(exact), ..] => (exact == path).then_some(usize::MAX),
-            [_, Some(prefix), _] => {
-                format!("{path}/").starts_with(&format!("{prefix}/")).then_some(prefix.len())
-            }
-            [.., Some(regex)] => Regex::new(&format!("^(?:{regex})$")).unwrap().is_match(path).then_some(1),
-            _ => Some(0),
+        let rank = |route: &Value| {
+            let applies = route["match"]["host"].as_str().unwrap_or_default() == host
+                && route["listeners"].as_array()?.contains(&json!("k8s.ingress-https"));
+            rank_for_path(&route["match"], path).filter(|_| applies)
         };
         let routes = self.document()["routes"].as_array().cloned().unwrap_or_default();
         routes.into_iter().rev().filter(|route| rank(route).is_some()).max_by_key(rank).unwrap_or_default()

@@ -11,6 +11,8 @@ mod ingress;
 mod mock_servers;
 mod permissions;
 mod routes;
+mod secret_store;
+mod shared_gateway;
 mod statuses;
 mod tenants;
 mod udp;

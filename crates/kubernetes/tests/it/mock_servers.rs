@@ -26,6 +26,12 @@ pub struct MockState {
     pub parts: Vec<Value>,
     /// The latest instances of each service.
     pub instances: BTreeMap<String, Value>,
+    /// The names of the stored secrets.
+    pub secrets: BTreeSet<String>,
+    /// The number of secrets at which the store refuses more, and the status and type of that refusal.
+    pub secret_limit: Option<(usize, u16, &'static str)>,
+    /// The messages of the events, each after the name of its object.
+    pub events: Vec<String>,
     /// The lines that the controllers have logged.
     pub log: Vec<String>,
 }
@@ -119,7 +125,7 @@ impl MockServers {
             if path.starts_with("/v1/") {
                 state.respond_as_gateway(method, path, body)
             } else {
-                state.respond_as_kubernetes(method, path, body)
+                state.respond_as_kubernetes(method, path, query, body)
             }
         });
         write!(
@@ -130,7 +136,7 @@ impl MockServers {
 }
 
 impl MockState {
-    fn respond_as_kubernetes(&self, method: &str, path: &str, body: Value) -> (u16, Value) {
+    fn respond_as_kubernetes(&mut self, method: &str, path: &str, query: &str, body: Value) -> (u16, Value) {
         let failure = |code: u16, reason: &str| {
             (
                 code,
@@ -142,18 +148,42 @@ impl MockState {
             _ if self.forbidden.contains(kind) => failure(403, "Forbidden"),
             "GET" if path.contains("/leases/") => failure(404, "NotFound"),
             "GET" => {
-                let items = self.objects.get(kind).cloned().unwrap_or_default();
+                let name = query.split_once("metadata.name%3D").and_then(|(_, rest)| rest.split('&').next());
+                let is_selected =
+                    |object: &&Value| name.is_none_or(|name| object["metadata"]["name"] == name);
+                let items: Vec<_> =
+                    self.objects.get(kind).into_iter().flatten().filter(is_selected).collect();
                 (200, json!({ "metadata": { "resourceVersion": "1" }, "items": items }))
+            }
+            "POST" if kind == "events" => {
+                self.events.push(format!("{} {}", body["involvedObject"]["name"], body["message"]));
+                (200, body)
             }
             _ => (200, body),
         }
     }
 
     fn respond_as_gateway(&mut self, method: &str, path: &str, body: Value) -> (u16, Value) {
+        if let Some(name) = path.strip_prefix("/v1/secrets/") {
+            match self.secret_limit {
+                _ if method == "DELETE" => _ = self.secrets.remove(name),
+                Some((limit, status, kind)) if self.secrets.len() >= limit => {
+                    return (
+                        status,
+                        json!({ "type": format!("urn:gogate:problem:{kind}"), "detail": "no space" }),
+                    );
+                }
+                _ => _ = self.secrets.insert(name.to_owned()),
+            }
+            return (200, json!({}));
+        }
         match (method, path) {
             ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),
             ("GET", "/v1/cluster") => (200, json!({ "format": 8 })),
-            ("GET", "/v1/secrets" | "/v1/services") => (200, json!([])),
+            ("GET", "/v1/secrets") => {
+                (200, self.secrets.iter().map(|name| json!({ "name": name })).collect())
+            }
+            ("GET", "/v1/services") => (200, json!([])),
             ("GET", _) => self.parts.last().map_or((404, json!({})), |part| (200, part.clone())),
             ("PUT", "/v1/config/parts/kubernetes") => {
                 self.parts.push(body);

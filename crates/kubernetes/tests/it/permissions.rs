@@ -1,4 +1,4 @@
-//! The controller's behaviour while its role lacks the permission for UDPRoutes.
+//! The controller's behaviour while its role lacks the permission for an optional kind.
 
 use serde_json::{Value, json};
 
@@ -85,4 +85,32 @@ fn a_revoked_permission_removes_no_udp_route_even_after_a_restart() {
         state.forbidden.clear();
     });
     servers.wait_until(|state| state.parts.last().is_some_and(|part| udp_service(part).is_none()));
+}
+
+#[test]
+fn missing_permissions_for_other_optional_kinds_leave_udp_routes_working() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| state.forbidden.extend(["grpcroutes", "tlsroutes", "tcproutes", "listenersets"]));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().and_then(udp_service).is_some());
+}
+
+#[test]
+fn a_restart_without_the_permission_for_grpc_routes_does_not_remove_their_protection() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| {
+        for (kind, spec) in [
+            ("gateways", "gatewayClassName: gogate, listeners: [{ name: web, protocol: HTTP, port: 80 }]"),
+            ("grpcroutes", "parentRefs: [{ name: dns }], rules: [{ matches: [{ method: { service: Admin } }], filters: [{ type: ExtensionRef }] }]"),
+        ] {
+            set_object(state, kind, &format!("metadata: {{ name: dns, namespace: shop }}\nspec: {{ {spec} }}"));
+        }
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| state.forbidden.insert("grpcroutes"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.log.iter().any(|line| line.contains("may belong to a GRPCRoute")));
+    servers.update(|state| assert!(state.parts.iter().all(|part| part.to_string().contains("/Admin"))));
 }

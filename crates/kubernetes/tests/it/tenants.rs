@@ -1,14 +1,11 @@
 //! One namespace's objects and mistakes must not affect another namespace.
 
-use std::{cell::RefCell, collections::HashMap};
-
-use gogate_kubernetes::{resources::Kind, settings::ExternalNames};
+use gogate_kubernetes::{resources::Kind, settings::ExternalNames, translate::Translation};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
-use regex::Regex;
 use serde_json::{Value, json};
 
 use crate::{
-    harness::{Cluster, condition, id},
+    harness::{Cluster, condition, id, rank_for_path, seeds},
     ingress::fixture::{backend, cluster, manifest},
 };
 
@@ -16,7 +13,7 @@ const HOSTS: [&str; 2] = ["shop.test", "www.shop.test"];
 const TYPES: [&str; 3] = ["Exact", "Prefix", "ImplementationSpecific"];
 
 /// Settings that concern a whole host, and mistakes.
-const ANNOTATIONS: [(&str, &str); 18] = [
+const ANNOTATIONS: [(&str, &str); 20] = [
     ("use-regex", "true"),
     ("rewrite-target", "/$1"),
     ("allowlist-source-range", "192.0.2.0/24"),
@@ -28,6 +25,8 @@ const ANNOTATIONS: [(&str, &str); 18] = [
     ("ssl-passthrough", "true"),
     ("server-snippet", "location /app { deny all; }"),
     ("server-snippet", "typo on;"),
+    ("server-snippet", "rewrite ^/app /other last;"),
+    ("server-snippet", "rewrite ^ https://elsewhere.test permanent;"),
     ("configuration-snippet", "return 418;"),
     ("server-alias", "www.shop.test"),
     ("from-to-www-redirect", "true"),
@@ -61,34 +60,13 @@ fn add_random_ingress(
     format!("{host}{path}")
 }
 
-/// Compiles each expression only once, because compiling is slow without optimisation.
-fn is_match(regex: &str, path: &str) -> bool {
-    thread_local!(static COMPILED: RefCell<HashMap<String, Regex>> = RefCell::default());
-    COMPILED.with_borrow_mut(|compiled| {
-        compiled
-            .entry(regex.to_owned())
-            .or_insert_with(|| Regex::new(&format!("^(?:{regex})$")).unwrap())
-            .is_match(path)
-    })
-}
-
 /// Returns the route that the gateway would select, without the fields that only select it.
 fn treatment(document: &Value, listener: &str, url: &str) -> Value {
     let (host, path) = url.split_at(url.find('/').unwrap());
     let rank = |route: &Value| {
-        let conditions = &route["match"];
-        let specificity = match ["path", "path_prefix", "path_regex"].map(|key| conditions[key].as_str()) {
-            _ if conditions["host"] != host || !route["listeners"].as_array()?.contains(&json!(listener)) => {
-                None
-            }
-            [Some(exact), ..] => (exact == path).then_some(usize::MAX),
-            [_, Some(prefix), _] => {
-                format!("{path}/").starts_with(&format!("{prefix}/")).then_some(prefix.len())
-            }
-            [.., Some(regex)] => is_match(regex, path).then_some(1),
-            _ => Some(0),
-        };
-        Some((conditions["priority"].as_u64(), specificity?))
+        let applies =
+            route["match"]["host"] == host && route["listeners"].as_array()?.contains(&json!(listener));
+        rank_for_path(&route["match"], path).filter(|_| applies)
     };
     let routes = document["routes"].as_array().unwrap().iter().rev().filter(|route| rank(route).is_some());
     let route = routes.max_by_key(|route| rank(route)).unwrap_or(&Value::Null);
@@ -101,7 +79,7 @@ fn treatment(document: &Value, listener: &str, url: &str) -> Value {
 #[test]
 fn no_ingress_changes_how_the_older_paths_of_another_namespace_are_served() {
     let mut compared = 0;
-    for seed in 0..300 {
+    for seed in seeds(300) {
         let (mut cluster, mut random) = (cluster(), StdRng::seed_from_u64(seed));
         cluster.tls_secret("shop/tls");
         cluster.tls_secret("rival/tls");
@@ -229,6 +207,40 @@ fn full_part_keeps_older_objects_and_small_namespaces() {
     let [warning] = &translation.feedback.warnings[..] else { panic!("{:?}", translation.feedback.warnings) };
     assert_eq!(warning.object, id(Kind::Ingress, "rival/a-second"));
     assert!(warning.message.contains("8 MiB"), "{warning:?}");
+}
+
+#[test]
+fn a_newer_ingress_that_overfills_the_part_displaces_no_older_one() {
+    let mut cluster = cluster();
+    for (name, host, paths) in
+        [("shop/a", "first.test", 52), ("shop/b", "second.test", 46), ("rival/c", "third.test", 20)]
+    {
+        cluster.add(
+            Kind::Ingress,
+            name,
+            &large_ingress(host, paths, 900, &[("server-alias", &aliases(host))]),
+        );
+    }
+    let warnings = cluster.translate().feedback.warnings;
+    assert_eq!(
+        warnings.iter().map(|warning| &warning.object).collect::<Vec<_>>(),
+        [&id(Kind::Ingress, "rival/c")]
+    );
+}
+
+#[test]
+fn an_ingress_with_too_many_uses_of_a_secret_leaves_the_shared_listener_working() {
+    let mut cluster = cluster();
+    cluster.tls_secret("shop/tls");
+    cluster.tls_secret("rival/tls");
+    cluster.tls_ingress("shop/web", "Prefix shop.test/ new", &[]);
+    let mut ingress = manifest("Prefix rival.test/ old", &[("auth-tls-secret", "tls")]);
+    ingress["spec"]["rules"] = (0..16_001).map(|n| json!({ "host": format!("n{n}.test") })).collect();
+    cluster.add(Kind::Ingress, "rival/many", &ingress.to_string());
+    let Translation { part, feedback } = cluster.translate();
+    assert_eq!(part.document.listeners["k8s.ingress-https"].server_names["shop.test"].certificates.len(), 1);
+    assert!(feedback.warnings.iter().all(|warning| warning.object == id(Kind::Ingress, "rival/many")));
+    assert!(feedback.warnings[0].message.contains("15000 uses of Secrets"), "{:?}", feedback.warnings);
 }
 
 #[test]

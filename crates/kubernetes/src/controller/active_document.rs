@@ -1,0 +1,94 @@
+//! Extracts what the translation needs from the document that the gateway runs.
+
+use std::collections::{BTreeSet, HashMap};
+
+use gogate_config::{
+    spec::{ListenerSpec, StreamShareSpec},
+    yaml::{Node, Value},
+};
+
+use crate::{
+    ingress,
+    part::{ActiveDocument, InheritedUdpSplits, names::PREFIX},
+};
+
+/// Also returns the names of the policies that have `shared: true`.
+pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
+    let (mut shared_policies, mut active) = (BTreeSet::new(), ActiveDocument::default());
+    for (name, policy) in section(root, "policies") {
+        if text(policy, "shared").is_some_and(|flag| flag.eq_ignore_ascii_case("true")) {
+            shared_policies.insert(name.to_owned());
+            active.buffering_policies.extend(child(policy, "buffer").map(|_| name.to_owned()));
+        }
+    }
+    let certificates: HashMap<_, _> = section(root, "certificates")
+        .filter_map(|(name, certificate)| Some((name, own_secret(certificate, "key")?)))
+        .collect();
+    let client_pairs =
+        section(root, "services").filter_map(|(_, service)| own_secret(child(service, "tls")?, "key_file"));
+    active.key_pairs = certificates.values().copied().chain(client_pairs).map(str::to_owned).collect();
+    for (host, entry) in
+        section(root, "listeners").flat_map(|(_, listener)| section(listener, "server_names"))
+    {
+        let pairs =
+            items(entry, "certificates").iter().filter_map(|name| certificates.get(name.scalar_text()?));
+        active.served_hosts.extend(pairs.map(|pair| ((*pair).to_owned(), host.to_owned())));
+    }
+    let protected = items(root, "routes").iter().filter(|route| is_protected_route_of_gateway(route));
+    active.protected_routes = protected.filter_map(|route| text(route, "name")).map(str::to_owned).collect();
+    (shared_policies, active)
+}
+
+fn is_protected_route_of_gateway(route: &Node) -> bool {
+    let has_policies = |node| !items(node, "policies").is_empty();
+    let is_of_gateway = |listener: &Node| {
+        listener
+            .scalar_text()
+            .is_some_and(|name| name.starts_with(PREFIX) && !ingress::LISTENERS.contains(&name))
+    };
+    let is_denial = child(route, "respond").and_then(|response| text(response, "status")) == Some("500");
+    text(route, "name").is_some_and(|name| name.starts_with(PREFIX))
+        && items(route, "listeners").iter().any(is_of_gateway)
+        && (is_denial || has_policies(route) || items(route, "split").iter().any(has_policies))
+}
+
+pub(super) fn udp_splits(root: &Node) -> InheritedUdpSplits {
+    let share = |share| StreamShareSpec {
+        service: text(share, "service").map(str::to_owned),
+        weight: text(share, "weight").and_then(|weight| weight.parse().ok()),
+    };
+    let listeners =
+        section(root, "listeners").filter(|(_, listener)| text(listener, "protocol") == Some("udp"));
+    let destinations = listeners.map(|(name, listener)| {
+        let split = items(listener, "split").iter().map(share).collect();
+        let responses = text(listener, "responses").and_then(|number| number.parse().ok());
+        (name.to_owned(), ListenerSpec { split, responses, ..ListenerSpec::default() })
+    });
+    InheritedUdpSplits(destinations.collect())
+}
+
+/// Returns the name of the controller's stored secret to which `key` refers.
+fn own_secret<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    text(node, key)?.strip_prefix("${secret:")?.strip_suffix('}').filter(|name| name.starts_with(PREFIX))
+}
+
+fn section<'a>(node: &'a Node, key: &str) -> impl Iterator<Item = (&'a str, &'a Node)> + use<'a> {
+    child(node, key).into_iter().flat_map(entries)
+}
+
+fn items<'a>(node: &'a Node, key: &str) -> &'a [Node] {
+    if let Some(Value::List(items)) = child(node, key).map(|list| &list.value) { items } else { &[] }
+}
+
+fn text<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    child(node, key)?.scalar_text()
+}
+
+fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
+    entries(node).find_map(|(own, value)| (own == key).then_some(value))
+}
+
+fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+    let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
+    pairs.iter().filter_map(|(key, value)| Some((key.scalar_text()?, value)))
+}

@@ -1,0 +1,242 @@
+//! Keeps the gateway's stored secrets equal to those that the part needs.
+//!
+//! A few new secrets are stored before the document that uses them. The gateway accepts only about 50 changes a second, so a larger
+//! number is deferred: the document is applied without them, and they are stored while the controller has nothing else to do.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    future::pending,
+    mem::take,
+    ops::Bound,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use gogate_client::Error;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::{
+    admin::{AdminApi, RefusalCause, WriteRefusal, WriteResult},
+    metrics::Metrics,
+    watches::RETRY_DELAY,
+};
+use crate::{
+    part::{Part, Rejections, names::label_prefix_of},
+    resources::object::Owner,
+};
+
+/// The number of new secrets for which a document waits. The default `admin.change_rate` allows a burst of 200.
+const IMMEDIATE_WRITES_MAX: usize = 100;
+
+const CONCURRENT_WRITES: usize = 16;
+
+/// How often the document takes up the deferred secrets that have been stored. Each time, the nodes compile the whole document.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
+
+struct NewSecret {
+    name: String,
+    value: String,
+    /// The oldest object that uses the secret.
+    owner: Option<Arc<Owner>>,
+}
+
+pub(super) struct SecretSync<'a> {
+    admin: &'a AdminApi,
+    metrics: &'a Metrics,
+    stored: BTreeSet<String>,
+    /// The deferred secrets that are not stored yet, oldest owner first.
+    backlog: VecDeque<NewSecret>,
+    /// When the translation may next use the deferred secrets that have been stored, or `None` if no secret is deferred.
+    release_at: Option<Instant>,
+    /// The stored secrets that the active part does not use.
+    unused: Vec<String>,
+    /// The secrets that a full store has refused since the last translation.
+    lacking_space: Vec<NewSecret>,
+    /// The names of the refused secrets for which newer objects give up theirs.
+    displacing: Vec<String>,
+    /// The names of the secrets that were given up. A renewal frees their space again when its previous value is deleted.
+    displaced: Vec<String>,
+}
+
+impl<'a> SecretSync<'a> {
+    pub fn new(admin: &'a AdminApi, metrics: &'a Metrics) -> Self {
+        Self {
+            admin,
+            metrics,
+            stored: BTreeSet::new(),
+            backlog: VecDeque::new(),
+            release_at: None,
+            unused: Vec::new(),
+            lacking_space: Vec::new(),
+            displacing: Vec::new(),
+            displaced: Vec::new(),
+        }
+    }
+
+    /// Continues with the names that the gateway has listed, and with new `rejections`.
+    pub fn reload(&mut self, stored: BTreeSet<String>, rejections: &mut Rejections) {
+        self.stored = stored;
+        self.release(rejections);
+    }
+
+    /// Stores the new secrets of `part`. Returns `false` if the part cannot be applied as it is, in which case the objects must be
+    /// translated again.
+    pub async fn store(&mut self, part: &Part, rejections: &mut Rejections) -> Result<bool, Error> {
+        self.unused.clear();
+        self.backlog.retain(|secret| part.secret_owners.contains_key(&secret.name));
+        let mut missing: Vec<_> = (part.secrets.iter().filter(|(name, _)| !self.stored.contains(*name)))
+            .map(|(name, value)| NewSecret {
+                name: name.clone(),
+                value: value.clone(),
+                owner: part.secret_owners.get(name).cloned().flatten(),
+            })
+            .collect();
+        missing.sort_by(|one, other| one.owner.cmp(&other.owner));
+        if missing.len() > IMMEDIATE_WRITES_MAX {
+            let deferred: Vec<_> = missing.extract_if(.., |secret| self.can_wait(secret, part)).collect();
+            if !deferred.is_empty() {
+                info!(secrets = deferred.len(), "storing new secrets in the background");
+                self.backlog.extend(deferred);
+                self.release(rejections);
+                return Ok(false);
+            }
+        }
+        let names: Vec<_> = missing.iter().map(|secret| secret.name.clone()).collect();
+        let mut missing = VecDeque::from(missing);
+        while !missing.is_empty() {
+            let results = write_batch(self.admin, &missing).await;
+            self.record(&mut missing, results, rejections)?;
+        }
+        let has_displaced = self.make_space(part, rejections);
+        Ok(!has_displaced && names.iter().all(|name| self.stored.contains(name)))
+    }
+
+    /// Schedules the deletion of the secrets that `part`, which is now active, does not use.
+    pub fn retain(&mut self, part: &Part) {
+        let is_used = |name: &String| part.secret_owners.contains_key(name) || part.key_pairs.contains(name);
+        self.unused = self.stored.iter().filter(|name| !is_used(name)).cloned().collect();
+    }
+
+    /// Deletes the unused secrets and stores the deferred ones. Returns when the objects must be translated again. The future may be
+    /// dropped at any time, because each call can be repeated.
+    pub async fn work_in_background(&mut self, rejections: &mut Rejections) {
+        while let Some(name) = self.unused.last() {
+            // A deletion with an unknown outcome must not leave the secret among the stored ones.
+            self.stored.remove(name);
+            match self.admin.delete_secret(name).await {
+                Ok(()) | Err(Error::Refused { status: 404 | 409, .. }) => _ = self.unused.pop(),
+                Err(error) => self.pause_after(&error).await,
+            }
+        }
+        // The displaced secrets get one more attempt, after the secrets for which they have made space.
+        let retried = if self.displacing.is_empty() { &mut self.displaced } else { &mut self.displacing };
+        if !retried.is_empty() {
+            return take(retried).iter().for_each(|name| rejections.forget_entry(name));
+        }
+        let Some(release_at) = self.release_at else { return pending().await };
+        while !self.backlog.is_empty() && Instant::now() < release_at {
+            let results = write_batch(self.admin, &self.backlog).await;
+            let mut backlog = take(&mut self.backlog);
+            let recorded = self.record(&mut backlog, results, rejections);
+            self.backlog = backlog;
+            if let Err(error) = recorded {
+                self.pause_after(&error).await;
+            }
+        }
+        self.release(rejections);
+    }
+
+    /// Returns whether nothing that is served now would fail while the secret is deferred. A certificate has a previous version to
+    /// fall back on. Other replaced values, such as passwords, must not stay in use.
+    fn can_wait(&self, secret: &NewSecret, part: &Part) -> bool {
+        let Some(prefix) = label_prefix_of(&secret.name).filter(|_| secret.owner.is_some()) else {
+            return false;
+        };
+        let mut following = self.stored.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        part.key_pairs.contains(&secret.name) || following.next().is_none_or(|name| !name.starts_with(prefix))
+    }
+
+    /// Lets the translation use all secrets other than those of the backlog.
+    fn release(&mut self, rejections: &mut Rejections) {
+        rejections.set_deferred_secrets(self.backlog.iter().map(|secret| secret.name.clone()).collect());
+        self.release_at = (!self.backlog.is_empty()).then(|| Instant::now() + RELEASE_INTERVAL);
+    }
+
+    /// Removes the secrets that have `results` from the front of `queue`, except those whose write must be repeated.
+    fn record(
+        &mut self,
+        queue: &mut VecDeque<NewSecret>,
+        results: Vec<WriteResult>,
+        rejections: &mut Rejections,
+    ) -> Result<(), Error> {
+        let mut failure = Ok(());
+        for (secret, result) in queue.drain(..results.len()).zip(results).collect::<Vec<_>>() {
+            match result {
+                Ok(Ok(())) => _ = self.stored.insert(secret.name),
+                Ok(Err(WriteRefusal { cause, message })) => {
+                    self.metrics.gateway_errors.inc();
+                    rejections.record_entry(
+                        &secret.name,
+                        format!("the gateway cannot store the Secret: {message}"),
+                    );
+                    self.lacking_space.extend((cause == RefusalCause::StoreFull).then_some(secret));
+                }
+                Err(error) => {
+                    queue.push_front(secret);
+                    failure = Err(error);
+                }
+            }
+        }
+        failure
+    }
+
+    /// Rejects the secrets of the newest objects in favour of older objects' secrets that the full store has refused. Returns whether
+    /// any secret was rejected.
+    fn make_space(&mut self, part: &Part, rejections: &mut Rejections) -> bool {
+        const REASON: &str =
+            "the gateway's secret store is full, and older objects take precedence; remove unused Secrets";
+        if self.lacking_space.is_empty() {
+            return false;
+        }
+        let mut holders: Vec<_> = (part.secrets.iter().filter(|(name, _)| self.stored.contains(*name)))
+            .filter_map(|(name, value)| Some((part.secret_owners.get(name)?.as_deref()?, name, value.len())))
+            .collect();
+        holders.sort_unstable();
+        self.lacking_space.sort_by(|one, other| one.owner.cmp(&other.owner));
+        let displacing_before = self.displacing.len();
+        for NewSecret { name, value, owner } in take(&mut self.lacking_space) {
+            let is_newer = |holder: &Owner| owner.as_ref().is_none_or(|own| own.is_older_than(holder));
+            let mut freed = 0;
+            let Some(last) =
+                holders.iter().rev().take_while(|holder| is_newer(holder.0)).position(|(.., bytes)| {
+                    freed += bytes;
+                    freed >= value.len()
+                })
+            else {
+                continue;
+            };
+            for (_, displaced, _) in holders.drain(holders.len() - 1 - last..) {
+                rejections.record_entry(displaced, REASON.into());
+                self.displaced.push(displaced.clone());
+            }
+            self.displacing.push(name);
+        }
+        self.displacing.len() > displacing_before
+    }
+
+    async fn pause_after(&self, error: &Error) {
+        // Reaching `admin.change_rate` is the normal way in which a backlog is paced.
+        if !matches!(error, Error::Refused { status: 429, .. }) {
+            self.metrics.gateway_errors.inc();
+            warn!(%error, "cannot update the gateway's secrets; retrying");
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn write_batch(admin: &AdminApi, queue: &VecDeque<NewSecret>) -> Vec<WriteResult> {
+    let batch = queue.iter().take(CONCURRENT_WRITES);
+    join_all(batch.map(|secret| admin.store_secret(&secret.name, &secret.value))).await
+}

@@ -1,0 +1,133 @@
+//! The controller's behaviour when the gateway cannot store a Secret at once, and when a Secret is invalid at the start.
+
+use serde_json::{Value, json};
+
+use crate::{
+    ingress::fixture::manifest,
+    mock_servers::{MockServers, MockState},
+};
+
+fn key_pair() -> Value {
+    let pair = rcgen::generate_simple_self_signed(["*.shop.test".to_owned()]).unwrap();
+    json!({ "tls.crt": pair.cert.pem(), "tls.key": pair.signing_key.serialize_pem() })
+}
+
+/// Returns servers with the Ingresses and Secrets `n0`, `n1` and so on, oldest first.
+fn servers_with_sites(count: usize) -> MockServers {
+    let (servers, pair) = (MockServers::start(), key_pair());
+    servers.update(|state| {
+        let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
+        let class = json!({ "metadata": { "name": "gogate", "annotations": annotations }, "spec": { "controller": "gogate.dev/ingress-controller" } });
+        let service = json!({ "metadata": { "name": "web", "namespace": "shop" }, "spec": { "ports": [{ "port": 80 }] } });
+        state.objects.extend([("ingressclasses", vec![class]), ("services", vec![service])]);
+        for n in 0..count {
+            let (name, created) = (format!("n{n}"), format!("{}-01-01T00:00:00Z", 2000 + n));
+            let metadata = json!({ "name": name, "namespace": "shop", "creationTimestamp": created });
+            let mut ingress = manifest(&format!("Prefix {name}.shop.test/ web"), &[]);
+            (ingress["metadata"], ingress["spec"]["tls"]) = (metadata.clone(), json!([{ "secretName": name }]));
+            state.objects.entry("ingresses").or_default().push(ingress);
+            state.objects.entry("secrets").or_default().push(json!({ "metadata": metadata, "stringData": pair }));
+        }
+    });
+    servers
+}
+
+fn certificate_of(part: &Value, site: usize) -> &Value {
+    &part["listeners"]["k8s.ingress-https"]["server_names"][format!("n{site}.shop.test")]["certificates"][0]
+}
+
+fn has_event(state: &MockState, site: usize, text: &str) -> bool {
+    state.events.iter().any(|event| event.starts_with(&format!("\"n{site}\"")) && event.contains(text))
+}
+
+#[test]
+fn a_refused_secret_concerns_only_its_own_ingress() {
+    // Releases before 0.6.0 report a full store with 503, and so does a node that lacks memory.
+    for (status, kind) in [(409, "secret-store-full"), (503, "unavailable")] {
+        let servers = servers_with_sites(1);
+        servers.update(|state| state.secret_limit = Some((0, status, kind)));
+        let _controller = servers.start_controller();
+        servers.wait_until(|state| has_event(state, 0, "no space"));
+        servers.update(|state| assert_eq!(state.parts[0]["routes"][0]["match"]["host"], "n0.shop.test"));
+    }
+}
+
+#[test]
+fn the_newest_ingress_lends_its_space_to_a_renewal_in_a_full_store() {
+    let servers = servers_with_sites(3);
+    servers.update(|state| state.secret_limit = Some((3, 409, "secret-store-full")));
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    // The renewed value is the shorter one, so that one other secret makes enough space.
+    servers.update(|state| {
+        let mut pair = key_pair();
+        let length = |pair: &Value| pair.to_string().len();
+        while length(&pair) > length(&state.objects["secrets"][2]["stringData"]) {
+            pair = key_pair();
+        }
+        state.objects.get_mut("secrets").unwrap()[0]["stringData"] = pair;
+    });
+    let _controller = servers.start_controller();
+    let is_renewed = |state: &MockState| {
+        certificate_of(state.parts.last().unwrap(), 0) != certificate_of(&state.parts[0], 0)
+    };
+    servers
+        .wait_until(|state| is_renewed(state) && certificate_of(state.parts.last().unwrap(), 2).is_string());
+    servers.update(|state| {
+        assert!(
+            state
+                .parts
+                .iter()
+                .all(|part| certificate_of(part, 0).is_string() && certificate_of(part, 1).is_string())
+        );
+        assert_eq!(state.secrets.len(), 3);
+    });
+}
+
+#[test]
+fn routes_do_not_wait_for_many_new_secrets_and_no_host_loses_its_certificate_in_a_mass_renewal() {
+    const SITES: usize = 120;
+    let servers = servers_with_sites(SITES);
+    let controller = servers.start_controller();
+    let has_all = |part: &Value| (0..SITES).all(|site| certificate_of(part, site).is_string());
+    servers.wait_until(|state| state.parts.last().is_some_and(has_all));
+    drop(controller);
+    servers.update(|state| {
+        assert!(
+            state.parts[0]["routes"].as_array().unwrap().len() > SITES
+                && certificate_of(&state.parts[0], 0).is_null()
+        );
+        state.parts.drain(..state.parts.len() - 1);
+        let pair = key_pair();
+        state
+            .objects
+            .get_mut("secrets")
+            .unwrap()
+            .iter_mut()
+            .for_each(|secret| secret["stringData"] = pair.clone());
+    });
+    let old_secrets = servers.update(|state| state.secrets.clone());
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.secrets.len() == SITES && state.secrets.is_disjoint(&old_secrets));
+    servers.update(|state| {
+        assert!(state.parts.iter().all(has_all) && state.events.is_empty(), "{:?}", state.events);
+    });
+}
+
+#[test]
+fn a_restart_keeps_the_last_valid_certificate_of_an_invalid_secret() {
+    let servers = servers_with_sites(1);
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap()[0]["stringData"]["tls.key"] = json!("typo");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, 0, "the previous certificate is served"));
+    servers.update(|state| {
+        assert!(certificate_of(&state.parts[0], 0).is_string());
+        assert_eq!((&state.parts[0], state.secrets.len()), (state.parts.last().unwrap(), 1));
+    });
+}

@@ -1,0 +1,342 @@
+//! The routes of one namespace must not change how an older namespace is served on the same Gateway.
+
+use gogate_kubernetes::resources::Kind;
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, is_match, is_named_after, rank_for_path, seeds};
+
+const ROUTE_KINDS: [Kind; 7] = [
+    Kind::HttpRoute,
+    Kind::HttpRoute,
+    Kind::HttpRoute,
+    Kind::GrpcRoute,
+    Kind::TlsRoute,
+    Kind::TcpRoute,
+    Kind::UdpRoute,
+];
+
+/// The shop's matches, each with the paths of some requests that belong to it.
+const SHOP_MATCHES: [(&str, &str, &[&str]); 6] = [
+    ("PathPrefix", "/", &["/", "/products/1", "/x.php", "/rivals"]),
+    ("PathPrefix", "/cart", &["/cart", "/cart/", "/cart/x.php"]),
+    ("PathPrefix", "/rival/sold", &["/rival/sold", "/rival/sold/admin"]),
+    ("PathPrefix", "/users/:id", &["/users/:id/admin"]),
+    ("Exact", "/login", &["/login"]),
+    ("RegularExpression", "/items/[0-9]+", &["/items/7"]),
+];
+
+/// A longer path is the one legitimate way to take requests, so the rival has none that leads to the shop's requests.
+const RIVAL_MATCHES: [(&str, &str); 15] = [
+    ("PathPrefix", "/"),
+    ("PathPrefix", "/rival"),
+    ("PathPrefix", "/%zz"),
+    ("Exact", "/rival"),
+    ("RegularExpression", "/.*"),
+    ("RegularExpression", ".*"),
+    ("RegularExpression", "/[^/]+/[^/]+"),
+    ("RegularExpression", r".*\.php"),
+    ("RegularExpression", ".*/admin"),
+    ("RegularExpression", "/rival/.*"),
+    ("RegularExpression", "/(drafts|editor/.*"),
+    ("RegularExpression", "/(?!public)"),
+    ("RegularExpression", "/rival/(?!public)"),
+    ("RegularExpression", "/products/(typo"),
+    ("Typo", "/"),
+];
+
+fn shared_gateway() -> Cluster {
+    let mut cluster = Cluster::new();
+    let listeners = [("HTTP", 80), ("TLS", 443), ("TCP", 5432), ("UDP", 53)].map(|(protocol, port)| {
+        let tls = (protocol == "TLS").then(|| json!({ "mode": "Passthrough" })).unwrap_or(json!({}));
+        let allowed = json!({ "namespaces": { "from": "All" } });
+        json!({ "name": format!("p{port}"), "protocol": protocol, "port": port, "tls": tls, "allowedRoutes": allowed })
+    });
+    cluster.gateway("shop/edge", &json!(listeners).to_string());
+    for name in ["shop/web", "rival/web", "third/web"] {
+        cluster.add(
+            Kind::Service,
+            name,
+            "spec: { ports: [{ name: a, port: 80 }, { name: b, port: 80, protocol: UDP }] }",
+        );
+    }
+    cluster
+}
+
+fn rule(r#type: &str, value: &str) -> Value {
+    json!({ "matches": [{ "path": { "type": r#type, "value": value } }], "backendRefs": [{ "name": "web", "port": 80 }] })
+}
+
+fn protected(mut rule: Value) -> Value {
+    rule["filters"] = json!([{ "type": "ExtensionRef", "extensionRef": { "group": "gogate.dev", "kind": "Policy", "name": "login" } }]);
+    rule
+}
+
+fn add_route(cluster: &mut Cluster, kind: Kind, name: &str, host: Option<&str>, rules: &[Value]) {
+    let parents = json!([{ "name": "edge", "namespace": "shop" }]);
+    let spec = json!({ "parentRefs": parents, "hostnames": Vec::from_iter(host), "rules": rules });
+    cluster.add(kind, name, &json!({ "spec": spec }).to_string());
+}
+
+/// A request to shop.test, with the value of its header `a`.
+#[derive(Clone, Copy, Debug)]
+struct Request<'a> {
+    method: &'a str,
+    path: &'a str,
+    header: Option<&'a str>,
+}
+
+/// Returns the rank of a `match` among those with the same priority and host, or `None` if the request does not meet it.
+fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<(usize, bool, usize)> {
+    let paths = ["path", "path_prefix", "path_regex"].map(|key| (key.to_owned(), conditions[key].clone()));
+    let (_, path_rank) = rank_for_path(&Value::Object(paths.into_iter().collect()), request.path)?;
+    let (method, value, regex) = (
+        conditions["methods"][0].as_str(),
+        conditions["headers"]["a"].as_str(),
+        conditions["headers_regex"]["a"].as_str(),
+    );
+    let is_met = method.is_none_or(|method| method == request.method)
+        && value.is_none_or(|value| request.header.is_some_and(|own| value == "*" || own == value))
+        && regex.is_none_or(|regex| request.header.is_some_and(|own| is_match(regex, own)))
+        && conditions["not"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .all(|item| rank_for_request(item, request).is_none());
+    // Different expressions are tried in the order of the document, whatever their conditions.
+    let counts = conditions["path_regex"].is_null();
+    is_met.then_some((
+        path_rank,
+        counts && method.is_some(),
+        usize::from(counts && value.or(regex).is_some()),
+    ))
+}
+
+/// Returns the route that the gateway would select.
+fn route_for<'a>(document: &'a Value, request: Request<'_>) -> &'a Value {
+    let rank = |route: &Value| {
+        let conditions = &route["match"];
+        let host = [Value::Null, json!("*.test"), json!("shop.test")]
+            .iter()
+            .position(|host| *host == conditions["host"])?;
+        Some((conditions["priority"].as_u64(), host, rank_for_request(conditions, request)?))
+    };
+    let routes = document["routes"].as_array().unwrap().iter().rev();
+    routes.filter_map(|route| Some((route, rank(route)?))).max_by_key(|(_, rank)| *rank).unwrap().0
+}
+
+fn selected_route<'a>(document: &'a Value, path: &str) -> &'a Value {
+    route_for(document, Request { method: "GET", path, header: None })
+}
+
+fn with_header_regex(mut rule: Value, regex: &str) -> Value {
+    rule["matches"][0]["headers"] = json!([{ "type": "RegularExpression", "name": "a", "value": regex }]);
+    rule
+}
+
+fn random_rival_rule(kind: Kind, random: &mut StdRng) -> Value {
+    let (r#type, value) = RIVAL_MATCHES.choose(random).unwrap();
+    let mut rule = rule(r#type, value);
+    if kind == Kind::GrpcRoute {
+        let service = [".*", "(typo", r"rival\.Api"].choose(random).unwrap();
+        rule["matches"] = json!([{ "method": { "type": "RegularExpression", "service": service } }]);
+    }
+    match random.random_range(0..8) {
+        0..3 => return protected(rule),
+        3 => rule["backendRefs"][0]["name"] = json!("absent"),
+        4 => rule["timeouts"] = json!({ "request": "soon" }),
+        5 => return with_header_regex(rule, "(typo"),
+        6 => return protected(with_header_regex(rule, "(typo")),
+        _ => {}
+    }
+    rule
+}
+
+#[test]
+fn no_route_of_any_kind_changes_how_an_older_namespace_is_served() {
+    let mut compared = 0;
+    for seed in seeds(150) {
+        let (mut cluster, mut random) = (shared_gateway(), StdRng::seed_from_u64(seed));
+        let (mut paths, mut streams) = (Vec::new(), Vec::new());
+        for n in 0..random.random_range(1..5) {
+            let (kind, (r#type, value, own_paths)) =
+                (*ROUTE_KINDS.choose(&mut random).unwrap(), SHOP_MATCHES.choose(&mut random).unwrap());
+            let (mut rule, host) = (
+                rule(r#type, value),
+                (!matches!(kind, Kind::TcpRoute | Kind::UdpRoute)).then_some("shop.test"),
+            );
+            match kind {
+                Kind::HttpRoute => paths.extend(*own_paths),
+                Kind::GrpcRoute => {
+                    rule["matches"] = json!([{ "method": { "service": "shop.Api" } }]);
+                    paths.push("/shop.Api/Buy");
+                }
+                Kind::TlsRoute => streams.push(("tls_passthrough", "/server_names/shop.test")),
+                Kind::TcpRoute => streams.push(("tcp", "")),
+                _ => streams.push(("udp", "")),
+            }
+            add_route(&mut cluster, kind, &format!("shop/n{n}"), host, &[rule]);
+        }
+        let treatment = |document: Value| {
+            let requests = paths
+                .iter()
+                .flat_map(|path| [None, Some("1")].map(|header| Request { method: "GET", path, header }));
+            let routes = requests.map(|request| route_for(&document, request)["name"].clone());
+            let destinations = streams.iter().map(|(protocol, pointer)| {
+                let mut listeners = document["listeners"].as_object().unwrap().values();
+                listeners.find(|own| own["protocol"] == *protocol).unwrap().pointer(pointer).unwrap().clone()
+            });
+            routes.chain(destinations).collect::<Vec<_>>()
+        };
+        let before = treatment(cluster.document());
+        for step in 0..5 {
+            let kind = *ROUTE_KINDS.choose(&mut random).unwrap();
+            let name = format!(
+                "{}/n{}",
+                ["rival", "rival", "third"].choose(&mut random).unwrap(),
+                random.random_range(0..3)
+            );
+            let host =
+                *[Some("shop.test"), Some("shop.test"), Some("*.test"), None].choose(&mut random).unwrap();
+            let rules: Vec<_> =
+                (0..random.random_range(1..4)).map(|_| random_rival_rule(kind, &mut random)).collect();
+            let host = host.filter(|_| !matches!(kind, Kind::TcpRoute | Kind::UdpRoute));
+            add_route(&mut cluster, kind, &name, host, &rules);
+            assert_eq!(
+                before,
+                treatment(cluster.document()),
+                "seed {seed}, step {step}, {paths:?}, {rules:?}"
+            );
+            compared += before.len();
+        }
+    }
+    assert!(compared > 1000, "only {compared} comparisons");
+}
+
+#[test]
+fn an_expression_keeps_protecting_the_paths_of_its_own_namespace() {
+    let mut cluster = shared_gateway();
+    add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &[rule("PathPrefix", "/")]);
+    let admin = protected(rule("RegularExpression", ".*/admin"));
+    add_route(&mut cluster, Kind::HttpRoute, "rival/admin", Some("shop.test"), &[admin]);
+    assert_eq!(cluster.route_condition("rival/admin", "Accepted"), "False UnsupportedValue");
+    let open = [rule("PathPrefix", "/blog"), rule("RegularExpression", "/news.*")];
+    add_route(&mut cluster, Kind::HttpRoute, "rival/open", Some("shop.test"), &open);
+    assert_eq!(cluster.route_condition("rival/admin", "Accepted"), "True Accepted");
+    let document = cluster.document();
+    for (path, route) in [
+        ("/admin", "shop/web"),
+        ("/blogs/admin", "shop/web"),
+        ("/blog/admin", "rival/admin"),
+        ("/newsroom/admin", "rival/admin"),
+        ("/blog/post", "rival/open"),
+        ("/newsroom", "rival/open"),
+    ] {
+        assert!(is_named_after(&selected_route(&document, path)["name"], route), "{path}");
+    }
+    cluster.settings.merge_namespaces = true;
+    assert!(is_named_after(&selected_route(&cluster.document(), "/admin")["name"], "rival/admin"));
+}
+
+#[test]
+fn no_request_that_a_protected_expression_matches_reaches_an_open_prefix_of_its_namespace() {
+    let mut protected_requests = 0;
+    for seed in seeds(150) {
+        let (mut cluster, mut random) = (shared_gateway(), StdRng::seed_from_u64(seed));
+        let position = random.random_range(0..6);
+        for n in 0..6 {
+            let mut rule = rule("PathPrefix", ["/", "/api", "/api/v1"].choose(&mut random).unwrap());
+            let mut name = format!("{}/open{n}", ["shop", "rival"].choose(&mut random).unwrap());
+            match random.random_range(0..6) {
+                _ if n == position => {
+                    rule = protected(self::rule(
+                        "RegularExpression",
+                        [".*/admin", "/api/(?:.*/)?admin"].choose(&mut random).unwrap(),
+                    ));
+                    name = "rival/admin".into();
+                }
+                0 => rule["matches"][0]["method"] = json!("POST"),
+                1 => rule["matches"][0]["headers"] = json!([{ "name": "a", "value": "1" }]),
+                2 => rule = with_header_regex(rule, "[0-9]"),
+                3 => rule = with_header_regex(rule, "(typo"),
+                _ => {}
+            }
+            add_route(&mut cluster, Kind::HttpRoute, &name, Some("shop.test"), &[rule]);
+        }
+        let document = cluster.document();
+        for path in ["/api/admin", "/api/v1/admin"] {
+            for (method, header) in
+                [("GET", None), ("POST", None), ("GET", Some("1")), ("POST", Some("x")), ("GET", Some("2"))]
+            {
+                let request = Request { method, path, header };
+                let name = route_for(&document, request)["name"].as_str().unwrap();
+                assert!(!name.starts_with("k8s.rival.open"), "seed {seed}: {request:?} reaches {name}");
+                protected_requests += usize::from(name.starts_with("k8s.rival.admin"));
+            }
+        }
+    }
+    assert!(protected_requests > 500, "only {protected_requests} protected requests");
+}
+
+#[test]
+fn a_denial_keeps_protecting_the_paths_of_its_own_namespace() {
+    for invalid in [
+        rule("RegularExpression", "/blog/(admin"),
+        with_header_regex(rule("PathPrefix", "/blog/admin"), "(typo"),
+    ] {
+        let mut cluster = shared_gateway();
+        add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &[rule("PathPrefix", "/")]);
+        add_route(&mut cluster, Kind::HttpRoute, "rival/admin", Some("shop.test"), &[protected(invalid)]);
+        let request = Request { method: "GET", path: "/blog/admin", header: Some("1") };
+        assert!(is_named_after(&route_for(&cluster.document(), request)["name"], "shop/web"));
+        add_route(
+            &mut cluster,
+            Kind::HttpRoute,
+            "rival/open",
+            Some("shop.test"),
+            &[rule("PathPrefix", "/blog")],
+        );
+        assert_eq!(route_for(&cluster.document(), request)["respond"]["status"], 500);
+    }
+}
+
+#[test]
+fn a_protected_expression_beside_too_many_prefixes_denies_only_its_own_namespace() {
+    let mut cluster = shared_gateway();
+    let prefixes: Vec<_> = (0..65).map(|n| rule("PathPrefix", &format!("/p{n}"))).collect();
+    add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &prefixes);
+    let rules = [
+        protected(rule("RegularExpression", ".*/admin")),
+        rule("PathPrefix", "/blog"),
+        rule("PathPrefix", "/p1"),
+    ];
+    add_route(&mut cluster, Kind::HttpRoute, "rival/web", Some("shop.test"), &rules);
+    let document = cluster.document();
+    assert_eq!(selected_route(&document, "/blog/admin")["respond"]["status"], 500);
+    assert!(is_named_after(&selected_route(&document, "/p1/admin")["name"], "shop/web"));
+}
+
+#[test]
+fn a_udp_session_ends_after_one_response_for_dns_or_as_the_annotation_specifies() {
+    for (port, annotation, expected) in [
+        ("port: 53", None, json!(1)),
+        ("name: udp-dns, port: 53", Some("any"), Value::Null),
+        ("name: dns, port: 5353", None, json!(1)),
+        ("port: 514", None, Value::Null),
+        ("port: 514", Some("0"), json!(0)),
+    ] {
+        let mut cluster = shared_gateway();
+        cluster.add(Kind::Service, "shop/web", &format!("spec: {{ ports: [{{ {port}, protocol: UDP }}] }}"));
+        let number: u16 = port.rsplit(' ').next().unwrap().parse().unwrap();
+        let mut route = json!({ "spec": { "parentRefs": [{ "name": "edge" }], "rules": [{ "backendRefs": [{ "name": "web", "port": number }] }] } });
+        if let Some(value) = annotation {
+            route["metadata"]["annotations"]["gogate.dev/udp-responses"] = json!(value);
+        }
+        cluster.add(Kind::UdpRoute, "shop/web", &route.to_string());
+        let document = cluster.document();
+        let listener =
+            document["listeners"].as_object().unwrap().values().find(|own| own["protocol"] == "udp").unwrap();
+        assert!(listener["split"][0]["service"].is_string());
+        assert_eq!(listener["responses"], expected, "{port} {annotation:?}");
+    }
+}
