@@ -63,14 +63,13 @@ pub(crate) fn translate<'a>(
 
     let mut shared_hosts = SharedHosts::default();
     if !builder.settings.merge_namespaces {
-        let every_port = routes.iter().any(|route| matches::has_value_regexes(&route.spec));
         for (route, attachments) in routes.iter().zip(&attachments).filter(|(route, _)| is_http(route)) {
             for own in attachments {
-                record_hosts(&mut shared_hosts, route, own, &gateways[own.gateway], every_port);
+                record_hosts(&mut shared_hosts, route, own, &gateways[own.gateway]);
             }
         }
     }
-    let neighbours = shared_hosts.finish();
+    let neighbours = shared_hosts.inputs();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
     feedback.statuses.reserve(routes.len() + gateways.len());
@@ -78,7 +77,8 @@ pub(crate) fn translate<'a>(
         let inputs = (
             route.revision,
             neighbours.get(&route.revision).filter(|_| {
-                matches::needs_priorities(&route.spec) || matches::has_value_regexes(&route.spec)
+                matches::needs_priorities(&route.spec)
+                    || attachments.iter().any(|own| !own.denied_listeners.is_empty())
             }),
             attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
         );
@@ -113,23 +113,20 @@ fn is_http(route: &Object<Route>) -> bool {
     matches!(route.id.kind, Kind::HttpRoute | Kind::GrpcRoute)
 }
 
-/// Records the hosts of an attached route on the ports that have regular expressions for paths, or on `every_port`.
+/// Records the hosts of an attached route on the ports that have regular expressions.
 fn record_hosts<'a>(
     shared_hosts: &mut SharedHosts<'a>,
     route: &'a Object<Route>,
     attachment: &Attachment<'a>,
     gateway: &GatewayInstance<'a>,
-    every_port: bool,
 ) {
-    for listener in attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]) {
+    for listener in attachment.affected_listeners().map(|index| &gateway.listeners[index]) {
         let port = gateway.ports.get(&listener.port());
-        let Some(port) =
-            port.filter(|port| (every_port || port.needs_priorities) && listener.failure().is_none())
-        else {
+        let Some(port) = port.filter(|port| port.needs_priorities && listener.failure().is_none()) else {
             continue;
         };
         for host in port.route_hosts(listener, &route.spec.hostnames) {
-            shared_hosts.add(port.node_port, host, route);
+            shared_hosts.add(port.node_port, host, route, attachment.listeners.is_ok());
         }
     }
 }
@@ -137,10 +134,10 @@ fn record_hosts<'a>(
 /// Returns the state of a Gateway that affects an attached route, and that depends on Secrets, Services and other routes.
 fn attachment_inputs(attachment: &Attachment<'_>, gateways: &[GatewayInstance<'_>]) -> impl Hash + use<> {
     let GatewayInstance { listeners, ports, client_certificate, .. } = &gateways[attachment.gateway];
-    let listener_inputs = attachment.listeners.iter().flatten().map(|index| {
-        let listener = &listeners[*index];
+    let listener_inputs = attachment.affected_listeners().map(|index| {
+        let listener = &listeners[index];
         let port = ports.get(&listener.port()).filter(|_| listener.failure().is_none());
-        (*index, port.map(|port| (port.node_port, port.needs_priorities, port.hostnames.join(" "))))
+        (index, port.map(|port| (port.node_port, port.needs_priorities, port.hostnames.join(" "))))
     });
     let failure = attachment.listeners.as_ref().err().map(|failure| failure.message.clone());
     (listener_inputs.collect::<Vec<_>>(), failure, format!("{client_certificate:?}"))
@@ -167,6 +164,13 @@ fn translate_for_parent<'a>(
             http::add_routes(&mut resolver, listener, port, shared_hosts);
         } else {
             streams::add_destinations(&mut resolver, listener, port);
+        }
+    }
+    for listener in attachment.denied_listeners.iter().map(|index| &listeners[*index]) {
+        if let Some(port) =
+            ports.get(&listener.port()).filter(|_| is_http(route) && listener.failure().is_none())
+        {
+            http::deny_oversized(&mut resolver, listener, port, shared_hosts);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

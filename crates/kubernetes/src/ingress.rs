@@ -34,9 +34,6 @@ use crate::{
     status::{Feedback, StatusDetails},
 };
 
-/// The names of the listeners that serve Ingresses.
-pub(crate) const LISTENERS: [&str; 2] = [HTTP, HTTPS];
-
 /// The `controller` of the IngressClasses that this controller implements.
 pub(crate) const INGRESS_CONTROLLER: &str = "gogate.dev/ingress-controller";
 

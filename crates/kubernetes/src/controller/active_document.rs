@@ -8,8 +8,11 @@ use gogate_config::{
 };
 
 use crate::{
-    ingress,
-    part::{ActiveDocument, InheritedUdpSplits, names::PREFIX},
+    part::{
+        ActiveDocument, InheritedUdpSplits,
+        names::{PREFIX, protection_marker},
+    },
+    resources::Kind,
 };
 
 /// Also returns the names of the policies that have `shared: true`.
@@ -34,22 +37,10 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
             items(entry, "certificates").iter().filter_map(|name| certificates.get(name.scalar_text()?));
         active.served_hosts.extend(pairs.map(|pair| ((*pair).to_owned(), host.to_owned())));
     }
-    let protected = items(root, "routes").iter().filter(|route| is_protected_route_of_gateway(route));
-    active.protected_routes = protected.filter_map(|route| text(route, "name")).map(str::to_owned).collect();
+    let is_marked =
+        |kind: &Kind| child(root, "policies").and_then(|all| child(all, &protection_marker(*kind))).is_some();
+    active.protecting_kinds = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().filter(is_marked).collect();
     (shared_policies, active)
-}
-
-fn is_protected_route_of_gateway(route: &Node) -> bool {
-    let has_policies = |node| !items(node, "policies").is_empty();
-    let is_of_gateway = |listener: &Node| {
-        listener
-            .scalar_text()
-            .is_some_and(|name| name.starts_with(PREFIX) && !ingress::LISTENERS.contains(&name))
-    };
-    let is_denial = child(route, "respond").and_then(|response| text(response, "status")) == Some("500");
-    text(route, "name").is_some_and(|name| name.starts_with(PREFIX))
-        && items(route, "listeners").iter().any(is_of_gateway)
-        && (is_denial || has_policies(route) || items(route, "split").iter().any(has_policies))
 }
 
 pub(super) fn udp_splits(root: &Node) -> InheritedUdpSplits {

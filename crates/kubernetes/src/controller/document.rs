@@ -1,10 +1,6 @@
 //! Translates the objects after each change, and applies the result to the gateway.
 
-use std::{
-    collections::{BTreeSet, HashSet},
-    rc::Rc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use gogate_client::Error;
 use gogate_config::spec::DocumentSpec;
@@ -78,8 +74,6 @@ pub(super) struct DocumentSync<'a> {
     cache: TranslationCache,
     /// Read once per term, and only if some UDPRoutes may not be read.
     inherited: Option<InheritedUdpSplits>,
-    /// Whether the active part was applied in this term, and so has only objects that the controller knows.
-    has_applied: bool,
     format: u64,
     next_poll: Instant,
     next_reload: Instant,
@@ -105,7 +99,6 @@ impl<'a> DocumentSync<'a> {
             applied: None,
             cache: TranslationCache::default(),
             inherited: None,
-            has_applied: false,
             format: 0,
             next_poll: now,
             next_reload: now,
@@ -158,10 +151,9 @@ impl<'a> DocumentSync<'a> {
             {
                 continue;
             }
-            self.check_unreadable_kinds(&part)?;
             self.instances.extend(&part.endpoint_sources).await?;
+            self.check_unreadable_kinds()?;
             let Some((version, size_max)) = self.apply(&part).await? else { continue };
-            self.has_applied = true;
             sender.send_replace(Rc::new(feedback));
             self.referenced.retain(&part.referenced);
             self.secrets.retain(&part);
@@ -175,21 +167,16 @@ impl<'a> DocumentSync<'a> {
         Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
     }
 
-    /// Fails if `part` lacks a protected route that may belong to an object which the controller may not read. The requests of that
-    /// route would go on to a route with less protection.
-    fn check_unreadable_kinds(&self, part: &Part) -> Result<(), String> {
-        let is_unreadable = |kind: &Kind| !self.has_applied && self.context.store.lacks_only(*kind);
-        let Some(kind) = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().find(is_unreadable) else {
-            return Ok(());
-        };
-        let names: HashSet<_> = part.document.routes.iter().filter_map(|route| route.name.as_ref()).collect();
-        match self.gateway.rejections.active.protected_routes.iter().find(|name| !names.contains(name)) {
-            Some(name) => Err(format!(
-                "the protected route `{name}` may belong to a {}; grant the controller `list` and `watch` on that kind",
+    /// Fails if the active part has protected routes from objects that the controller has never been allowed to read. Without these
+    /// routes, their requests would go on to routes with less protection.
+    fn check_unreadable_kinds(&self) -> Result<(), String> {
+        let mut kinds = self.gateway.rejections.active.protecting_kinds.iter();
+        kinds.find(|kind| self.context.store.lacks_only(**kind)).map_or(Ok(()), |kind| {
+            Err(format!(
+                "a protected route belongs to a {}; grant the controller `list` and `watch` on that kind",
                 kind.name()
-            )),
-            None => Ok(()),
-        }
+            ))
+        })
     }
 
     /// Reads the gateway's state again if it may have changed, and returns whether it was read.

@@ -200,8 +200,10 @@ impl<'a> SecretSync<'a> {
         if self.lacking_space.is_empty() {
             return false;
         }
-        let mut holders: Vec<_> = (part.secrets.iter().filter(|(name, _)| self.stored.contains(*name)))
-            .filter_map(|(name, value)| Some((part.secret_owners.get(name)?.as_deref()?, name, value.len())))
+        // The size of a previous certificate is unknown, so it is assumed to be enough.
+        let size = |name| part.secrets.get(name).map_or(usize::MAX / 2, String::len);
+        let mut holders: Vec<_> = (part.secret_owners.iter().filter(|(name, _)| self.stored.contains(*name)))
+            .filter_map(|(name, owner)| Some((owner.as_deref()?, name, size(name))))
             .collect();
         holders.sort_unstable();
         self.lacking_space.sort_by(|one, other| one.owner.cmp(&other.owner));

@@ -1,10 +1,13 @@
 //! Decides to which listeners a route attaches.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    mem::replace,
+};
 
 use super::{
-    hostnames::intersect, instance::GatewayInstance, listeners::ResolvedListener, matches::needs_priorities,
-    references::admits_namespace,
+    hostnames::intersect, http::has_shared_policies, instance::GatewayInstance, listeners::ResolvedListener,
+    matches::needs_priorities, references::admits_namespace,
 };
 use crate::{
     part::{PartBuilder, limits::RouteQuota},
@@ -23,6 +26,15 @@ pub(super) struct Attachment<'a> {
     pub gateway: usize,
     /// Indexes into the Gateway's listeners.
     pub listeners: Result<Vec<usize>, Failure>,
+    /// The listeners that a protected route would have if it were not too large.
+    pub denied_listeners: Vec<usize>,
+}
+
+impl Attachment<'_> {
+    /// Returns the listeners on which the route serves or denies requests.
+    pub fn affected_listeners(&self) -> impl Iterator<Item = usize> {
+        self.listeners.iter().flatten().chain(&self.denied_listeners).copied()
+    }
 }
 
 /// Maps each Gateway and ListenerSet of this controller to the index of the Gateway.
@@ -55,7 +67,7 @@ impl<'a> ParentIndex<'a> {
             let listeners =
                 select_listeners(builder.snapshot, &gateways[gateway].listeners, &owner, parent, route);
             selected.extend(listeners.iter().flatten().map(|listener| (gateway, *listener)));
-            attachments.push(Attachment { parent, gateway, listeners });
+            attachments.push(Attachment { parent, gateway, listeners, denied_listeners: Vec::new() });
         }
         let hosts = selected.iter().map(|&(gateway, listener)| {
             intersect(&gateways[gateway].listeners[listener].spec.hostname, &route.spec.hostnames).len()
@@ -72,8 +84,15 @@ impl<'a> ParentIndex<'a> {
             quota.admit(route, hosts * matches, builder.rejections)
         };
         if let Err(message) = admission {
+            let is_protected = route.spec.rules.iter().any(|rule| has_shared_policies(route, rule));
             for attachment in &mut attachments {
-                attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
+                let selected =
+                    replace(&mut attachment.listeners, Err(Failure::new("UnsupportedValue", &message)));
+                attachment.denied_listeners = selected.ok().filter(|_| is_protected).unwrap_or_default();
+                let GatewayInstance { listeners, ports, .. } = &mut gateways[attachment.gateway];
+                for &listener in &attachment.denied_listeners {
+                    ports.entry(listeners[listener].port()).and_modify(|port| port.needs_priorities = true);
+                }
             }
             return attachments;
         }

@@ -6,7 +6,7 @@ use super::{
     backends::BackendResolver,
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
     listeners::ResolvedListener,
-    matches::{PathRank, translate_match, widen},
+    matches::{PathRank, covering_match, priority, translate_match, widen},
     ports::Port,
     references::gogate_annotations,
     rules::translate_rule,
@@ -35,6 +35,9 @@ pub(super) fn add_routes<'a>(
             resolver.report.reject_rule(rule_index, problem);
             fixed_response(500)
         });
+        if has_shared_policies(route, rule) {
+            mark_optional_kinds(resolver, listener);
+        }
         let label =
             format!("{}/{}", route.id.name, rule.name.clone().unwrap_or_else(|| rule_index.to_string()));
         let matches = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
@@ -42,8 +45,7 @@ pub(super) fn add_routes<'a>(
             for host in &hosts {
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
-                let shared = shared_hosts.get(port.node_port, host);
-                let placement = Placement { port, host, shared, label: &label, name };
+                let placement = Placement { port, host, shared_hosts, label: &label, name };
                 let Err(Collision { mut problem, exposed }) = placement.serve(resolver, source, &action)
                 else {
                     continue;
@@ -58,68 +60,60 @@ pub(super) fn add_routes<'a>(
     }
 }
 
+/// Denies the paths of the protected rules of a route that is too large to be served.
+pub(super) fn deny_oversized<'a>(
+    resolver: &mut BackendResolver<'a, '_>,
+    listener: &ResolvedListener<'a>,
+    port: &Port<'a>,
+    shared_hosts: &SharedHosts<'a>,
+) {
+    let route = resolver.route;
+    let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
+    let Some(conditions) = covering_match(protected) else { return };
+    for host in port.route_hosts(listener, &route.spec.hostnames) {
+        let (label, name) = ("oversized", entry_name("oversized", &(&route.id, &port.listener_name, host)));
+        Placement { port, host, shared_hosts, label, name }.deny_match(
+            resolver,
+            &conditions,
+            PathRank::RegexCopy,
+        );
+    }
+}
+
+/// Records in the part that a protected route depends on a kind whose permission is optional.
+fn mark_optional_kinds(resolver: &mut BackendResolver<'_, '_>, listener: &ResolvedListener<'_>) {
+    for kind in [resolver.route.id.kind, listener.owner.kind].into_iter().filter(|kind| kind.is_optional()) {
+        resolver.builder.mark_protection_by(kind);
+    }
+}
+
 /// The place of one match of a rule at one host.
 struct Placement<'s, 'a> {
     port: &'s Port<'a>,
     host: &'a str,
-    shared: Option<&'s SharedHost<'a>>,
+    shared_hosts: &'s SharedHosts<'a>,
     label: &'s str,
     name: String,
 }
 
-impl Placement<'_, '_> {
+impl<'a> Placement<'_, 'a> {
     fn serve(
         &self,
-        resolver: &mut BackendResolver<'_, '_>,
+        resolver: &mut BackendResolver<'a, '_>,
         source: &Match,
         action: &RouteSpec,
     ) -> Result<(), Collision> {
-        let matched =
+        let (conditions, rank) =
             translate_match(source).map_err(|problem| Collision { problem, exposed: Vec::new() })?;
-        self.add(resolver, matched, action, Purpose::Serve)
-    }
-
-    /// Responds with 500 to the requests that a match would have protected. Returns whether there are any.
-    fn deny(
-        &self,
-        resolver: &mut BackendResolver<'_, '_>,
-        source: &Match,
-        mut exposed: Vec<(MatchSpec, usize)>,
-    ) -> bool {
-        if let Ok((conditions, rank)) = translate_match(source)
-            && resolver.builder.has_invalid_match(self.host, &conditions)
-        {
-            match self.add(resolver, widen(conditions, rank), &fixed_response(500), Purpose::Deny) {
-                Ok(()) => return true,
-                Err(collision) => exposed = collision.exposed,
-            }
-        }
-        let mut is_denied = false;
-        for (conditions, length) in exposed {
-            let denial = self.place_copy(fixed_response(500), conditions, PathRank::Prefix(length + 1));
-            is_denied |= resolver.builder.add_route(denial).is_ok();
-        }
-        is_denied
-    }
-
-    fn add(
-        &self,
-        resolver: &mut BackendResolver<'_, '_>,
-        (conditions, rank): (MatchSpec, PathRank),
-        action: &RouteSpec,
-        purpose: Purpose,
-    ) -> Result<(), Collision> {
-        let Remainder { general, contested } = match self.shared {
-            Some(shared) => shared.yield_to_older(resolver.route, &conditions, rank, purpose)?,
+        let levels = if matches!(rank, PathRank::Regex) { self.levels() } else { Vec::new() };
+        let Remainder { general, contested } = match levels.first() {
+            Some(shared) => shared.yield_to_others(resolver.route, &conditions, rank, Purpose::Serve)?,
             None => Remainder { general: Some(conditions), contested: Vec::new() },
         };
-        let general = general.map(|conditions| RouteSpec {
-            name: Some(self.name.clone()),
-            ..self.port.place_route(action.clone(), self.host, conditions, rank)
-        });
-        let copy_rank = if matches!(rank, PathRank::Regex) { PathRank::RegexCopy } else { rank };
-        let copies =
-            contested.into_iter().map(|conditions| self.place_copy(action.clone(), conditions, copy_rank));
+        let general = general.map(|conditions| self.place(action.clone(), conditions, rank));
+        let copies = contested
+            .into_iter()
+            .map(|conditions| self.place_copy(action.clone(), conditions, PathRank::RegexCopy));
         // A refused route must not keep the others out, because each leaves a denial in its place.
         let mut result = Ok(());
         for route in general.into_iter().chain(copies) {
@@ -128,13 +122,92 @@ impl Placement<'_, '_> {
         result.map_err(|problem| Collision { problem, exposed: Vec::new() })
     }
 
+    /// Responds with 500 to the requests that a match would have protected. Returns whether there are any.
+    fn deny(
+        &self,
+        resolver: &mut BackendResolver<'a, '_>,
+        source: &Match,
+        exposed: Vec<(MatchSpec, usize)>,
+    ) -> bool {
+        match translate_match(source) {
+            Ok((conditions, rank)) if resolver.builder.has_invalid_match(self.host, &conditions) => {
+                let (conditions, rank) = widen(conditions, rank);
+                self.deny_match(resolver, &conditions, rank)
+            }
+            _ => {
+                let denials = exposed
+                    .into_iter()
+                    .map(|(conditions, length)| (conditions, PathRank::Prefix(length + 1)));
+                add_all(
+                    resolver,
+                    denials.map(|(conditions, rank)| self.place_copy(fixed_response(500), conditions, rank)),
+                )
+            }
+        }
+    }
+
+    fn deny_match(
+        &self,
+        resolver: &mut BackendResolver<'a, '_>,
+        conditions: &MatchSpec,
+        rank: PathRank,
+    ) -> bool {
+        let levels = self.levels();
+        if levels.is_empty() {
+            return add_all(resolver, [self.place(fixed_response(500), conditions.clone(), rank)]);
+        }
+        let (mut denials, mut seen) = (Vec::new(), Vec::new());
+        for level in levels {
+            let (purpose, level_rank) = if level.name == self.host {
+                (Purpose::Deny, rank)
+            } else {
+                (Purpose::DenyAtWiderHost, PathRank::Exact)
+            };
+            let matches: Vec<_> = match level.yield_to_others(resolver.route, conditions, rank, purpose) {
+                Ok(Remainder { general, contested }) => {
+                    general.into_iter().chain(contested).map(|own| (own, level_rank)).collect()
+                }
+                Err(Collision { exposed, .. }) => {
+                    exposed.into_iter().map(|(own, length)| (own, PathRank::Prefix(length + 1))).collect()
+                }
+            };
+            // The gateway refuses two routes with the same conditions, whatever their priorities.
+            for (conditions, rank) in matches {
+                if !seen.contains(&conditions) {
+                    seen.push(conditions.clone());
+                    let mut denial = self.place_copy(fixed_response(500), conditions, rank);
+                    // A denial has the precedence of the host whose routes it shields, so that more specific routes keep their requests.
+                    denial.r#match.get_or_insert_default().priority = Some(priority(level.name, rank));
+                    denials.push(denial);
+                }
+            }
+        }
+        add_all(resolver, denials)
+    }
+
+    fn levels(&self) -> Vec<&SharedHost<'a>> {
+        self.shared_hosts.levels(self.port.node_port, self.host)
+    }
+
+    fn place(&self, action: RouteSpec, conditions: MatchSpec, rank: PathRank) -> RouteSpec {
+        RouteSpec {
+            name: Some(self.name.clone()),
+            ..self.port.place_route(action, self.host, conditions, rank)
+        }
+    }
+
     fn place_copy(&self, action: RouteSpec, conditions: MatchSpec, rank: PathRank) -> RouteSpec {
         let name = Some(entry_name(self.label, &(&self.name, &conditions)));
-        RouteSpec { name, ..self.port.place_route(action, self.host, conditions, rank) }
+        RouteSpec { name, ..self.place(action, conditions, rank) }
     }
 }
 
-fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
+/// Returns whether any of the routes was added.
+fn add_all(resolver: &mut BackendResolver<'_, '_>, routes: impl IntoIterator<Item = RouteSpec>) -> bool {
+    routes.into_iter().filter_map(|route| resolver.builder.add_route(route).ok()).count() > 0
+}
+
+pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
     gogate_annotations(route).any(|name| name != FORWARD_AUTH_ANNOTATION)
         || has_backend_with_external_auth(rule)
         || rule.filters.iter().any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))

@@ -1,11 +1,13 @@
 //! Translates the matches of HTTPRoutes and GRPCRoutes.
 
+use std::collections::BTreeSet;
+
 use gogate_config::spec::{Map, MatchSpec};
 
 use super::hostnames::specificity;
 use crate::{
     part::values::{exact_path, literal_start, path_prefix},
-    resources::routes::{GrpcMethod, Match, MethodMatch, Route, ValueMatch},
+    resources::routes::{GrpcMethod, Match, MethodMatch, Route, Rule, ValueMatch},
 };
 
 /// The kind of a path match, which decides its precedence.
@@ -13,7 +15,7 @@ use crate::{
 pub(super) enum PathRank {
     /// A prefix of this length.
     Prefix(usize),
-    /// A copy of an expression, which only keeps requests from a prefix of its own namespace.
+    /// An expression that only keeps requests from the prefixes of its own namespace.
     RegexCopy,
     Regex,
     Exact,
@@ -31,18 +33,31 @@ pub(super) fn priority(host: &str, rank: PathRank) -> u64 {
     specificity(host) * 10_000 + path
 }
 
-/// Returns whether any path of the route becomes a regular expression.
+/// Returns whether any match of the route has a regular expression. An invalid one is replaced by a denial, which needs a priority too.
 pub(super) fn needs_priorities(route: &Route) -> bool {
-    let mut paths = route.rules.iter().flat_map(|rule| &rule.matches).flat_map(translate_path);
-    paths.any(|(conditions, _)| conditions.path_regex.is_some())
+    route.rules.iter().flat_map(|rule| &rule.matches).any(|source| {
+        source.headers.iter().chain(&source.query_params).any(|own| own.r#type == "RegularExpression")
+            || translate_path(source).is_ok_and(|(conditions, _)| conditions.path_regex.is_some())
+    })
 }
 
-/// Returns whether a match of the route has a regular expression for a header or a query parameter.
-pub(super) fn has_value_regexes(route: &Route) -> bool {
-    let matches = route.rules.iter().flat_map(|rule| &rule.matches);
-    matches
-        .flat_map(|own| own.headers.iter().chain(&own.query_params))
-        .any(|own| own.r#type == "RegularExpression")
+/// Returns one small match that accepts at least the requests of all `rules`, or `None` if there is no rule.
+pub(super) fn covering_match<'a>(rules: impl Iterator<Item = &'a Rule>) -> Option<MatchSpec> {
+    const SEGMENTS_MAX: usize = 16;
+    let first_segment = |source: &Match| {
+        let (conditions, _) = translate_path(source).ok()?;
+        let path = conditions.path.or(conditions.path_prefix).map(|path| regex::escape(&path));
+        let start = literal_start(&path.or(conditions.path_regex)?);
+        Some(start.split('/').nth(1)?.to_owned()).filter(|segment| !segment.is_empty())
+    };
+    let mut segments = BTreeSet::new();
+    for rule in rules {
+        segments
+            .extend(rule.matches.iter().map(first_segment).chain(rule.matches.is_empty().then_some(None)));
+    }
+    let known = segments.iter().cloned().collect::<Option<Vec<_>>>().filter(|all| all.len() <= SEGMENTS_MAX);
+    let regex = known.map_or_else(|| "/.*".to_owned(), |all| format!("/(?:{}).*", all.join("|")));
+    (!segments.is_empty()).then(|| path_regex(regex))
 }
 
 pub(super) fn translate_match(source: &Match) -> Result<(MatchSpec, PathRank), String> {

@@ -19,7 +19,7 @@ pub(super) struct Port<'a> {
     pub node_port: u16,
     /// The host names of all listeners on this port.
     pub hostnames: Vec<&'a str>,
-    /// Whether a route has a path that becomes a regular expression. gogate tries expressions after all
+    /// Whether a route has a regular expression. gogate tries expressions after all
     /// prefixes, so the routes of such a port need explicit priorities.
     pub needs_priorities: bool,
     /// The destinations of TLSRoutes, TCPRoutes and UDPRoutes, by server name. The empty name is the default.

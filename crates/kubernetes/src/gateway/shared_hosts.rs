@@ -1,4 +1,4 @@
-//! Keeps the regular expressions and the denials of a route away from the prefixes of older routes in other namespaces.
+//! Keeps the regular expressions and the denials of a route away from the prefixes of other namespaces.
 //!
 //! The Gateway API leaves the precedence of expressions to the implementation, and gogate tries them before all prefixes. On a host
 //! that namespaces share, an expression such as `/.*` would therefore take another team's requests. An expression takes requests from
@@ -15,7 +15,7 @@ use std::{
 use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
 
 pub(super) use self::overlap::{Collision, Remainder};
-use self::overlap::{Overlap, Prefix, is_below};
+use self::overlap::{Overlap, Prefix};
 use super::matches::{PathRank, translate_match};
 use crate::{
     part::values::normalize_path,
@@ -25,13 +25,16 @@ use crate::{
     },
 };
 
-/// The routes of each host, by the node's port and the host's name.
+/// The routes of each host, by the node's port and the host's name. The name of a wildcard has no asterisk.
 #[derive(Default)]
 pub(super) struct SharedHosts<'a>(HashMap<(u16, &'a str), SharedHost<'a>>);
 
 #[derive(Default)]
 pub(super) struct SharedHost<'a> {
+    pub name: &'a str,
     routes: Vec<&'a Object<Route>>,
+    /// The revisions of the routes that are too large to be served.
+    unserved: HashSet<u64>,
     paths: OnceCell<Paths<'a>>,
 }
 
@@ -46,46 +49,65 @@ struct Paths<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Serve,
-    /// The route responds with 500 in place of an invalid match, so that its requests reach no rule with less protection.
+    /// The route responds with 500 in place of an invalid match, so that its requests reach no rule with less protection. Only the
+    /// rules of its own namespace can lead to the same Service, so the denial covers no other requests.
     Deny,
+    /// Like `Deny`, for the requests that would go on to the rules of a less specific host.
+    DenyAtWiderHost,
 }
 
 impl<'a> SharedHosts<'a> {
-    /// Records that `route` serves a host. Routes must be added oldest first.
-    pub fn add(&mut self, node_port: u16, host: &'a str, route: &'a Object<Route>) {
-        let routes = &mut self.0.entry((node_port, host)).or_default().routes;
+    /// Records that `route` serves a host, or only denies requests for it. Routes must be added oldest first.
+    pub fn add(&mut self, node_port: u16, host: &'a str, route: &'a Object<Route>, is_served: bool) {
+        let key = (node_port, host.trim_start_matches('*'));
+        let SharedHost { routes, unserved, .. } =
+            self.0.entry(key).or_insert_with(|| SharedHost { name: host, ..SharedHost::default() });
+        unserved.extend((!is_served).then_some(route.revision));
         if routes.last().is_none_or(|last| last.revision != route.revision) {
             routes.push(route);
         }
     }
 
-    /// Forgets the hosts of a single namespace. Returns the inputs that the other hosts add to the translation of their routes, by
-    /// the revision of each route.
-    pub fn finish(&mut self) -> HashMap<u64, BTreeSet<(usize, u64)>> {
-        self.0
-            .retain(|_, host| host.routes.windows(2).any(|pair| pair[0].namespace() != pair[1].namespace()));
+    /// Returns the inputs that the neighbours of each route add to its translation, by the revision of the route.
+    pub fn inputs(&self) -> HashMap<u64, BTreeSet<(usize, u64)>> {
+        // A new or changed route has the highest revision so far, and a removal changes the number of routes. A change of a Gateway
+        // invalidates all translations.
+        let state = |own: &SharedHost<'_>| {
+            (
+                own.routes.len() - own.unserved.len(),
+                own.routes.iter().map(|route| route.revision).max().unwrap_or_default(),
+            )
+        };
+        let states: HashMap<_, _> = self.0.iter().map(|(key, host)| (*key, state(host))).collect();
         let mut inputs = HashMap::<_, BTreeSet<_>>::new();
-        for SharedHost { routes, .. } in self.0.values() {
-            // A new or changed route has the highest revision so far, and a removal changes the number of routes. A change of a Gateway
-            // invalidates all translations.
-            let state = (routes.len(), routes.iter().map(|route| route.revision).max().unwrap_or_default());
-            for route in routes {
-                inputs.entry(route.revision).or_default().insert(state);
+        for (&(port, name), host) in &self.0 {
+            let levels = self.levels(port, name);
+            for route in host.routes.iter().filter(|_| !levels.is_empty()) {
+                let of_levels = levels.iter().map(|own| states[&(port, own.name.trim_start_matches('*'))]);
+                inputs.entry(route.revision).or_default().extend(of_levels);
             }
         }
         inputs
     }
 
-    pub fn get<'s>(&'s self, node_port: u16, host: &'a str) -> Option<&'s SharedHost<'a>> {
-        self.0.get(&(node_port, host))
+    /// Returns the hosts whose routes can receive the requests for `host`, most specific first. Returns none if all these routes belong
+    /// to one namespace.
+    pub fn levels<'s>(&'s self, node_port: u16, host: &'a str) -> Vec<&'s SharedHost<'a>> {
+        let name = host.trim_start_matches('*');
+        let wider = name.match_indices('.').filter(|(start, _)| *start > 0).map(|(start, _)| &name[start..]);
+        let names = [name].into_iter().chain(wider).chain((!name.is_empty()).then_some(""));
+        let levels = names.filter_map(|name| self.0.get(&(node_port, name)));
+        let mut namespaces = levels.clone().flat_map(|own| &own.routes).map(|route| route.namespace());
+        let first = namespaces.next();
+        if namespaces.any(|other| Some(other) != first) { levels.collect() } else { Vec::new() }
     }
 }
 
 impl<'a> SharedHost<'a> {
-    /// Removes the requests of older namespaces' prefixes from a match of `route`.
-    pub fn yield_to_older(
+    /// Removes the requests that belong to other namespaces from a match of `route`.
+    pub fn yield_to_others(
         &self,
-        route: &Object<Route>,
+        route: &'a Object<Route>,
         conditions: &MatchSpec,
         rank: PathRank,
         purpose: Purpose,
@@ -108,26 +130,35 @@ impl<'a> SharedHost<'a> {
         let overlaps = |prefix: &&Prefix<'_>| {
             beginnings.iter().any(|text| prefix.path.starts_with(text) || text.starts_with(&prefix.path))
         };
-        let (own, mut older): (Vec<_>, Vec<_>) = prefixes
+        let (mut own, mut others): (Vec<_>, Vec<_>) = prefixes
             .iter()
             .filter(overlaps)
             .partition(|prefix| prefix.route.namespace() == route.namespace());
-        // An expression may take requests with a longer path, as a prefix could. A denial serves nobody, so it must not.
-        older.retain(|Prefix { route: other, path, conditions }| {
-            let is_reached = |text: &String| {
-                path.starts_with(text)
-                    || text.strip_suffix('/') == Some(path)
-                    || (purpose == Purpose::Deny && is_below(text, path))
-            };
-            conditions.is_some() && other.seniority() < route.seniority() && beginnings.iter().any(is_reached)
+        // An expression may take requests from a newer route, or with a longer path, as a prefix could. A denial serves nobody.
+        others.retain(|Prefix { route: other, path, conditions, .. }| {
+            let is_reached = |text: &String| path.starts_with(text) || text.strip_suffix('/') == Some(path);
+            let is_older = other.seniority() < route.seniority() && beginnings.iter().any(is_reached);
+            conditions.is_some() && (purpose != Purpose::Serve || is_older)
         });
-        Overlap { beginnings, own, older }.divide(conditions)
+        // At a wider host, the denial also precedes exact paths and expressions.
+        let is_wider = purpose == Purpose::DenyAtWiderHost;
+        let own_exact = exact.iter().filter(|(namespace, _)| is_wider && *namespace == route.namespace());
+        let mut own_exact: Vec<_> =
+            own_exact.map(|(_, path)| Prefix::new(route, path.clone(), None)).collect();
+        own_exact.sort_by(|one, other| one.path.cmp(&other.path));
+        own.extend(own_exact.iter().filter(overlaps));
+        let may_reach_any_path =
+            is_wider && own.iter().any(|own| own.conditions.is_none() && own.path.len() <= 1);
+        let rest =
+            Prefix { is_fallback: true, ..Prefix::new(route, String::new(), Some(MatchSpec::default())) };
+        others.extend((purpose != Purpose::Serve && !may_reach_any_path).then_some(&rest));
+        Overlap { beginnings, own, others }.divide(conditions)
     }
 
     /// Invalid matches are left out, because they receive no requests.
     fn find_paths(&self) -> Paths<'a> {
         let (mut paths, match_all) = (Paths::default(), [Match::default()]);
-        for &route in &self.routes {
+        for &route in self.routes.iter().filter(|route| !self.unserved.contains(&route.revision)) {
             let of_rules = route
                 .spec
                 .rules
@@ -137,11 +168,7 @@ impl<'a> SharedHost<'a> {
                 match translate_match(source).ok().filter(|(conditions, _)| has_valid_regexes(conditions)) {
                     Some((MatchSpec { path_regex: Some(regex), .. }, PathRank::Regex)) => {
                         let beginnings = path_regex::beginnings(&regex).into_iter();
-                        paths.prefixes.extend(beginnings.map(|path| Prefix {
-                            route,
-                            path,
-                            conditions: None,
-                        }));
+                        paths.prefixes.extend(beginnings.map(|path| Prefix::new(route, path, None)));
                     }
                     Some((MatchSpec { path: Some(path), .. }, _)) => {
                         paths.exact.insert((route.namespace(), path));
@@ -155,7 +182,7 @@ impl<'a> SharedHost<'a> {
                             None => Some(conditions.path_prefix.clone().unwrap_or_default()),
                         };
                         let conditions = Some(conditions);
-                        paths.prefixes.extend(path.map(|path| Prefix { route, path, conditions }));
+                        paths.prefixes.extend(path.map(|path| Prefix::new(route, path, conditions)));
                     }
                     _ => {}
                 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::names::{entry_name, label_prefix_of};
-use crate::resources::QualifiedName;
+use crate::resources::{Kind, QualifiedName};
 
 /// The default describes a gateway of the newest release that has no document.
 #[derive(Default)]
@@ -19,8 +19,8 @@ pub(crate) struct ActiveDocument {
     pub key_pairs: BTreeSet<String>,
     /// The name of each of these secrets with each host for which it was served when the document was read.
     pub served_hosts: HashSet<(String, String)>,
-    /// The names of the Gateways' routes that had policies or denied their requests when the document was read.
-    pub protected_routes: HashSet<String>,
+    /// The optional kinds on which protected routes depended when the document was read.
+    pub protecting_kinds: Vec<Kind>,
 }
 
 impl ActiveDocument {

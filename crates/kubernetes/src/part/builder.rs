@@ -10,14 +10,14 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 
 use super::{
     cache::TranslationCache,
-    names::entry_name,
+    names::{entry_name, protection_marker},
     output::{Part, StreamOwner},
     rejections::{HostAndPath, Rejections, host_and_path, match_same_requests},
     values::fixed_response,
 };
 use crate::{
     resources::{
-        QualifiedName, Snapshot,
+        Kind, QualifiedName, Snapshot,
         object::{Object, Owner},
         transport::Transport,
     },
@@ -134,6 +134,12 @@ impl<'a> PartBuilder<'a> {
         let name = self.accepted_name(label, &policy)?;
         self.part.document.policies.insert(name.clone(), policy);
         Ok(name)
+    }
+
+    /// Adds an unused policy that tells the next leader that the part's protections depend on objects of this kind.
+    pub fn mark_protection_by(&mut self, kind: Kind) {
+        let policy = PolicySpec { https_only: Some(true), ..PolicySpec::default() };
+        self.part.document.policies.insert(protection_marker(kind), policy);
     }
 
     /// Adds a budget and returns its name. Equal budgets with the same label share one limit.

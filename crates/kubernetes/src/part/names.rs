@@ -4,6 +4,8 @@ use std::fmt::Debug;
 
 use gogate_config::sha256;
 
+use crate::resources::Kind;
+
 /// Every generated name begins with this prefix. The controller deletes unused secrets and instances that have it.
 pub(crate) const PREFIX: &str = "k8s.";
 
@@ -21,6 +23,11 @@ pub(crate) fn entry_name(label: &str, content: &impl Debug) -> String {
     let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '.' };
     let readable: String = label.chars().map(sanitize).take(LABEL_BYTES_MAX).collect();
     format!("{PREFIX}{readable}.{}", short_hash(&(label, content)))
+}
+
+/// Returns the name of the policy that a part has while objects of `kind` protect some of its requests.
+pub(crate) fn protection_marker(kind: Kind) -> String {
+    format!("{PREFIX}protected-by-{}", kind.name())
 }
 
 /// Returns the beginning that a generated name shares with all names of the same label. Returns `None` if the label may have been

@@ -75,6 +75,7 @@ impl<'a> PartBuilder<'a> {
                 else {
                     return Err(problem);
                 };
+                self.record_secret_owner(previous, self.owner.clone());
                 (Credential::Stored(previous.clone()), (problem != DEFERRED_SECRET).then_some(problem))
             }
         };

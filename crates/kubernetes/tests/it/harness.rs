@@ -101,10 +101,9 @@ impl Cluster {
     }
 }
 
-/// Returns the seeds of a property test. `TENANT_SEEDS=1500` sets their number for a longer run.
-#[expect(clippy::disallowed_methods, reason = "the variable selects a longer run")]
+/// Returns the seeds of a property test. `TENANT_SEEDS=1500 cargo test` sets their number for a longer run.
 pub fn seeds(default: u64) -> std::ops::Range<u64> {
-    0..std::env::var("TENANT_SEEDS").map_or(default, |number| number.parse().unwrap())
+    0..option_env!("TENANT_SEEDS").map_or(default, |number| number.parse().unwrap())
 }
 
 /// Compiles each expression only once, because compiling is slow without optimisation.

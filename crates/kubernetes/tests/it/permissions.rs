@@ -111,6 +111,28 @@ fn a_restart_without_the_permission_for_grpc_routes_does_not_remove_their_protec
     drop(controller);
     servers.update(|state| state.forbidden.insert("grpcroutes"));
     let _controller = servers.start_controller();
-    servers.wait_until(|state| state.log.iter().any(|line| line.contains("may belong to a GRPCRoute")));
+    servers.wait_until(|state| state.log.iter().any(|line| line.contains("belongs to a GRPCRoute")));
     servers.update(|state| assert!(state.parts.iter().all(|part| part.to_string().contains("/Admin"))));
+}
+
+#[test]
+fn a_missing_permission_for_an_unused_kind_does_not_keep_a_deleted_protected_route() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| {
+        state.forbidden.extend(["grpcroutes", "listenersets"]);
+        for (kind, spec) in [
+            ("gateways", "gatewayClassName: gogate, listeners: [{ name: web, protocol: HTTP, port: 80 }]"),
+            ("httproutes", "parentRefs: [{ name: dns }], rules: [{ matches: [{ path: { value: /admin } }], filters: [{ type: ExtensionRef }] }]"),
+        ] {
+            set_object(state, kind, &format!("metadata: {{ name: dns, namespace: shop }}\nspec: {{ {spec} }}"));
+        }
+    });
+    let has_route =
+        |state: &MockState| state.parts.last().is_some_and(|part| part.to_string().contains("/admin"));
+    let controller = servers.start_controller();
+    servers.wait_until(has_route);
+    drop(controller);
+    servers.update(|state| state.objects.remove("httproutes"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| !has_route(state));
 }

@@ -301,6 +301,61 @@ fn a_denial_keeps_protecting_the_paths_of_its_own_namespace() {
 }
 
 #[test]
+fn a_denial_takes_no_request_from_another_namespace_whatever_its_age_and_host() {
+    let hosts = [Some("shop.test"), Some("*.test"), None];
+    for (shop_host, own_host, is_older) in hosts
+        .into_iter()
+        .flat_map(|one| hosts.into_iter().flat_map(move |other| [true, false].map(|age| (one, other, age))))
+    {
+        let mut cluster = shared_gateway();
+        let mut routes = [
+            ("shop/web", shop_host, vec![rule("PathPrefix", "/"), rule("PathPrefix", "/cart")]),
+            ("rival/admin", Some("shop.test"), vec![protected(rule("RegularExpression", "/blog/(admin"))]),
+            (
+                "rival/any",
+                Some("shop.test"),
+                vec![protected(rule("RegularExpression", "/(drafts|editor/.*"))],
+            ),
+            ("rival/open", own_host, vec![rule("PathPrefix", "/blog")]),
+        ];
+        routes.rotate_left(usize::from(is_older));
+        for (name, host, rules) in routes {
+            add_route(&mut cluster, Kind::HttpRoute, name, host, &rules);
+        }
+        let (document, case) = (cluster.document(), format!("{shop_host:?} {own_host:?} {is_older}"));
+        for path in ["/", "/cart", "/blogs"] {
+            assert!(is_named_after(&selected_route(&document, path)["name"], "shop/web"), "{case} {path}");
+        }
+        assert!(!is_named_after(&selected_route(&document, "/blog/admin")["name"], "rival/open"), "{case}");
+    }
+}
+
+#[test]
+fn a_protected_route_that_is_too_large_denies_only_its_own_paths() {
+    let mut cluster = shared_gateway();
+    add_route(&mut cluster, Kind::HttpRoute, "rival/open", Some("shop.test"), &[rule("PathPrefix", "/")]);
+    let mut large = protected(rule("PathPrefix", "/admin"));
+    large["backendRefs"] = vec![large["backendRefs"][0].clone(); 5001].into();
+    add_route(&mut cluster, Kind::HttpRoute, "rival/admin", Some("shop.test"), &[large]);
+    for is_shared in [false, true] {
+        if is_shared {
+            add_route(
+                &mut cluster,
+                Kind::HttpRoute,
+                "shop/web",
+                Some("shop.test"),
+                &[rule("PathPrefix", "/admin/shop")],
+            );
+            assert!(is_named_after(&selected_route(&cluster.document(), "/admin/shop")["name"], "shop/web"));
+        }
+        let document = cluster.document();
+        assert_eq!(cluster.route_condition("rival/admin", "Accepted"), "False UnsupportedValue");
+        assert_eq!(selected_route(&document, "/admin/users")["respond"]["status"], 500);
+        assert!(is_named_after(&selected_route(&document, "/blog")["name"], "rival/open"));
+    }
+}
+
+#[test]
 fn a_protected_expression_beside_too_many_prefixes_denies_only_its_own_namespace() {
     let mut cluster = shared_gateway();
     let prefixes: Vec<_> = (0..65).map(|n| rule("PathPrefix", &format!("/p{n}"))).collect();

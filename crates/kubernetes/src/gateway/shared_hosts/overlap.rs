@@ -1,6 +1,6 @@
-//! Divides the requests of one match between its namespace and the older prefixes of other namespaces.
+//! Divides the requests of one match between its namespace and the prefixes of other namespaces.
 //!
-//! A match may yield only those requests that the older prefix really receives. Any other request would go on to a prefix of the
+//! A match may yield only those requests that the other prefix really receives. Any other request would go on to a prefix of the
 //! match's own namespace, and so bypass the match's policies.
 
 use gogate_config::{
@@ -24,6 +24,8 @@ pub(super) struct Prefix<'a> {
     pub path: String,
     /// The conditions of a `PathPrefix`, or `None` for an expression.
     pub conditions: Option<MatchSpec>,
+    /// Whether this stands for all requests that no route of the host matches.
+    pub is_fallback: bool,
 }
 
 /// The prefixes that share requests with a match.
@@ -32,12 +34,12 @@ pub(super) struct Overlap<'s, 'a> {
     pub beginnings: Vec<String>,
     pub own: Vec<&'s Prefix<'a>>,
     /// The prefixes to which the match yields.
-    pub older: Vec<&'s Prefix<'a>>,
+    pub others: Vec<&'s Prefix<'a>>,
 }
 
 /// The requests that a match keeps.
 pub(in crate::gateway) struct Remainder {
-    /// The match without the older prefixes, or `None` if nothing is left.
+    /// The match without the other namespaces' prefixes, or `None` if nothing is left.
     pub general: Option<MatchSpec>,
     /// The match with the conditions of each own prefix that takes precedence over an equal prefix of another namespace.
     pub contested: Vec<MatchSpec>,
@@ -50,7 +52,11 @@ pub(in crate::gateway) struct Collision {
     pub exposed: Vec<(MatchSpec, usize)>,
 }
 
-impl Prefix<'_> {
+impl<'a> Prefix<'a> {
+    pub fn new(route: &'a Object<Route>, path: String, conditions: Option<MatchSpec>) -> Self {
+        Self { route, path, conditions, is_fallback: false }
+    }
+
     /// Returns whether this prefix receives the requests that also match `other`, which has the same path.
     fn precedes(&self, other: &Self) -> bool {
         let (Some(own), Some(others)) = (&self.conditions, &other.conditions) else { return false };
@@ -58,24 +64,26 @@ impl Prefix<'_> {
             (!methods.is_empty(), headers.len() + headers_regex.len(), query.len() + query_regex.len())
         };
         self.path == other.path
-            && (rank(own), other.route.seniority()) > (rank(others), self.route.seniority())
+            && !self.is_fallback
+            && (other.is_fallback
+                || (rank(own), other.route.seniority()) > (rank(others), self.route.seniority()))
     }
 }
 
 impl Overlap<'_, '_> {
     pub fn divide(&self, conditions: &MatchSpec) -> Result<Remainder, Collision> {
-        let general = self.exclude_older(conditions.clone(), None)?;
+        let general = self.exclude_others(conditions.clone(), None)?;
         let mut contested = Vec::new();
-        for own in self.own.iter().filter(|own| self.older.iter().any(|older| own.precedes(older))) {
+        for own in self.own.iter().filter(|own| self.others.iter().any(|older| own.precedes(older))) {
             let Some(both) = own.conditions.as_ref().and_then(|own| combine(conditions, own)) else {
                 continue;
             };
-            contested.extend(self.exclude_older(both, Some(own))?);
+            contested.extend(self.exclude_others(both, Some(own))?);
             if contested.len() > CONTESTED_PREFIXES_MAX {
                 return Err(self.excess());
             }
         }
-        match self.older.iter().find(|older| self.covers_everything(older)) {
+        match self.others.iter().find(|older| self.covers_everything(older)) {
             Some(Prefix { route, path, .. }) if contested.is_empty() => {
                 let problem = format!(
                     "the older {} of another namespace receives all these requests with its prefix `{path}/`; begin the expression \
@@ -88,13 +96,13 @@ impl Overlap<'_, '_> {
         }
     }
 
-    /// Excludes the older prefixes, except those that lose against `winner`. Returns `None` if no request is left.
-    fn exclude_older(
+    /// Excludes the other namespaces' prefixes, except those that lose against `winner`. Returns `None` if no request is left.
+    fn exclude_others(
         &self,
         mut conditions: MatchSpec,
         winner: Option<&Prefix<'_>>,
     ) -> Result<Option<MatchSpec>, Collision> {
-        let applicable = || self.older.iter().filter(|older| winner.is_none_or(|own| !own.precedes(older)));
+        let applicable = || self.others.iter().filter(|older| winner.is_none_or(|own| !own.precedes(older)));
         if applicable().any(|older| self.covers_everything(older)) {
             return Ok(None);
         }
@@ -127,7 +135,7 @@ impl Overlap<'_, '_> {
 
     fn excess(&self) -> Collision {
         let exposed = self.own.iter().filter_map(|own| {
-            let winners = self.older.iter().filter(|older| older.precedes(own));
+            let winners = self.others.iter().filter(|older| older.precedes(own));
             let not =
                 winners.filter_map(|older| Some(exclusion(&older.path, older.conditions.as_ref()?, &[])));
             let conditions = MatchSpec { not: not.take(EXCLUSIONS_MAX).collect(), ..own.conditions.clone()? };
@@ -139,7 +147,7 @@ impl Overlap<'_, '_> {
     }
 }
 
-pub(super) fn is_below(path: &str, prefix: &str) -> bool {
+fn is_below(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/'))
 }
 
