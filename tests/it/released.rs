@@ -277,6 +277,7 @@ fn calls_and_messages_of_a_release_are_there() {
                 "/required is gone",
                 "/split/items/required lacks \"service\"",
                 r#"/pattern was ":[0-9]+$", and is ":[0-9]+$|^unix:/""#,
+                r#"/service/pattern was "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$", and is "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$|:""#,
             ];
             lost.retain(|place| name != "schema.json" || !relaxed.iter().any(|end| place.ends_with(end)));
             assert_eq!(lost, [""; 0], "{}: {name}", release.display());

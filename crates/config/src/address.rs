@@ -65,9 +65,14 @@ fn split_host_port(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Ref
         let port = if scheme == "https" { 443 } else { 80 };
         let plain =
             if split_host_port(host, false).is_ok() { host.to_owned() } else { format!("{host}:{port}") };
+        let tls = if scheme == "https" && !allow_port_zero {
+            ", as an endpoint of a service that has tls: {}"
+        } else {
+            ""
+        };
         return refuse(
             format!("`{}` is a URL, not host:port", shown(text)),
-            Some(format!("write \"{}\"", shown(&plain))),
+            Some(format!("write \"{}\"{tls}", shown(&plain))),
         );
     }
     if text.parse::<Ipv6Addr>().is_ok() || (!text.starts_with('[') && text.matches(':').count() > 1) {
@@ -144,6 +149,16 @@ pub fn reach(text: &str) -> Result<String, Refusal> {
         return Err((problem, None));
     }
     Ok(format!("{}:{port}", host.to_ascii_lowercase()))
+}
+
+/// Normalizes an address, so that aliases such as the loopback addresses compare equal.
+pub(crate) fn canonical_address(address: &str) -> String {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
+        Ok(ip) if !ip.is_loopback() && !ip.is_unspecified() => format!("{ip}:{port}"),
+        Err(_) if host != "localhost" && !host.ends_with(".localhost") => address.to_ascii_lowercase(),
+        _ => format!("{}:{port}", Ipv4Addr::LOCALHOST),
+    }
 }
 
 /// The beginning of an endpoint's address that names a Unix socket. The slash distinguishes it from a host called `unix`.

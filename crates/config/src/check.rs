@@ -8,11 +8,12 @@ use serde_json::Value;
 use super::{
     document::{self, Document},
     field::{self, Field},
-    model_policies, php_source,
+    ineffective, model_policies, php_source,
     problem::{FileKey, Problem, Report},
     redact,
     references::resolve::{Resolver, SecretLookup},
     release_links,
+    short_forms::Expansion,
     table::Table,
     yaml,
 };
@@ -45,12 +46,37 @@ pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
 /// # Errors
 /// Returns all problems, in source order.
 pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
-    let (document, mut warnings) = parse_and_validate(text, Report::default())?;
+    let root = parse_root(text)?;
+    let expansion = Expansion::new(&root);
+    let (document, mut warnings) =
+        read_expanded(&expansion, Report::default(), &mut Resolver::offline(), None)
+            .map_err(|problems| expansion.locate(problems))?;
     warnings.extend(php_source::find_exposed_sources(&document));
     warnings.extend(release_links::find_unresolved_links(&document));
     warnings.extend(model_policies::find_ineffective_policies(&document));
     warnings.extend(model_policies::find_default_timeouts(&document));
-    Ok((document, warnings))
+    warnings.extend(ineffective::find_late_cache_controls(&document));
+    Ok((document, expansion.locate(warnings)))
+}
+
+/// Returns a warning for each policy and budget of `text` that nothing uses. A document without routes is exempt, because the routes
+/// come from other parts or from containers then.
+#[doc(hidden)]
+#[must_use]
+pub fn unused_entries(text: &str, document: &Document) -> Vec<Problem> {
+    let may_have_any = !document.routes.is_empty() && document.policies.len() + document.budgets.len() > 0;
+    let root = may_have_any.then(|| parse_root(text).ok()).flatten();
+    root.map(|root| ineffective::find_unused_entries(&root, document)).unwrap_or_default()
+}
+
+/// Translates the key paths in problems about a parsed document to those of its `text`, in which a route may list several hosts.
+#[doc(hidden)]
+#[must_use]
+pub fn with_written_paths(text: &str, problems: Vec<Problem>) -> Vec<Problem> {
+    match problems.first().and_then(|_| parse_root(text).ok()) {
+        Some(root) => Expansion::new(&root).locate(problems),
+        None => problems,
+    }
 }
 
 /// Validates a document that a cluster has already stored. Settings that only an older release accepted
@@ -80,11 +106,11 @@ pub(crate) fn resolve_tree(
     lookup: SecretLookup<'_>,
     settings: Option<&Document>,
 ) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
-    let mut resolver = Resolver::new(lookup);
+    let (expansion, mut resolver) = (Expansion::new(root), Resolver::new(lookup));
     loop {
-        match read_excerpt(root, Report::of_stored(), &mut resolver, settings) {
+        match read_expanded(&expansion, Report::of_stored(), &mut resolver, settings) {
             Err(problems) if resolver.reject_values(&problems) => {}
-            result => return result,
+            result => return located(&expansion, result),
         }
     }
 }
@@ -103,25 +129,26 @@ pub fn lone_part(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
 /// Returns the warnings about a part's own settings, without those about the names that other parts declare.
 #[must_use]
 pub fn own_warnings(text: &str) -> Vec<Problem> {
-    let report = Report::default();
-    if let Ok(root) = parse_root(text) {
-        read_document_sections(&Field { node: &root, path: String::new(), report: &report });
-        redact::stand_ins::warn_of_foreign_placeholders(&root, &report);
-    }
+    let Ok(root) = parse_root(text) else { return Vec::new() };
+    let expansion = Expansion::new(&root);
+    let report = expansion.prepare(Report::default());
+    read_document_sections(&Field { node: &expansion.root, path: String::new(), report: &report });
+    redact::stand_ins::warn_of_foreign_placeholders(&expansion.root, &report);
     // A redacted secret would be reported as too short.
     let redacted: Vec<_> = redact::stand_ins::unrestorable_marks(text, "");
     let is_about_mark = |warning: &Problem| redacted.iter().any(|mark| mark.path == warning.path);
-    report.into_warnings().into_iter().filter(|warning| !is_about_mark(warning)).collect()
+    expansion.locate(report.into_warnings()).into_iter().filter(|warning| !is_about_mark(warning)).collect()
 }
 
 /// Lists the files that a document references, without opening them.
 #[must_use]
 pub fn files(text: &str) -> Vec<FileKey> {
-    let report = Report::default();
-    if let Ok(Some(root)) = yaml::parse(text) {
-        read_document_sections(&Field { node: &root, path: String::new(), report: &report });
-    }
-    report.into_files()
+    let Ok(Some(root)) = yaml::parse(text) else { return Vec::new() };
+    let expansion = Expansion::new(&root);
+    let report = expansion.prepare(Report::default());
+    read_document_sections(&Field { node: &expansion.root, path: String::new(), report: &report });
+    let files = report.into_files().into_iter();
+    files.map(|key| FileKey { path: expansion.written_path(&key.path), ..key }).collect()
 }
 
 fn read_document_sections(field: &Field<'_>) -> Option<Document> {
@@ -170,6 +197,26 @@ pub(crate) fn read_excerpt(
     resolver: &mut Resolver<'_>,
     settings: Option<&Document>,
 ) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    let expansion = Expansion::new(root);
+    located(&expansion, read_expanded(&expansion, report, resolver, settings))
+}
+
+fn located(
+    expansion: &Expansion<'_>,
+    result: Result<(Document, Vec<Problem>), Vec<Problem>>,
+) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    let (document, warnings) = result.map_err(|problems| expansion.locate(problems))?;
+    Ok((document, expansion.locate(warnings)))
+}
+
+/// Like [`read_excerpt`], but the key paths in problems are those of the expanded tree.
+fn read_expanded(
+    expansion: &Expansion<'_>,
+    report: Report,
+    resolver: &mut Resolver<'_>,
+    settings: Option<&Document>,
+) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    let (root, report) = (&*expansion.root, expansion.prepare(report));
     let resolved = resolver.resolve(root, &report);
     let field = Field { node: &resolved, path: String::new(), report: &report };
     // Reject `{}`, because tools such as Helm render a missing value that way, and applying an empty document

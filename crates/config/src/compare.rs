@@ -15,6 +15,7 @@ use crate::{
     problem::{Place, Problem},
     redact::compared::redact_pair,
     serialize::{flow_text, serialize_tree},
+    short_forms::has_short_forms,
     table::Table,
     yaml::{self, Node, Value},
 };
@@ -102,6 +103,8 @@ fn adopt_equivalent_entries(before: &mut Node, after: &Node, (old, new): (&Docum
     for_common_entries(before, after, |section, before, after| {
         for_common_entries(before, after, |name, before, after| {
             let is_equivalent = match section {
+                // The parsed entry has only the names of what its short forms contain.
+                _ if has_short_forms(section, before) || has_short_forms(section, after) => false,
                 "listeners" => old.listeners.get(name) == new.listeners.get(name),
                 "services" => old.services.get(name) == new.services.get(name),
                 "policies" => old.policies.get(name) == new.policies.get(name),

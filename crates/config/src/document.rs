@@ -8,6 +8,7 @@ pub(crate) mod acme;
 pub(crate) mod action;
 mod any_of;
 pub(crate) mod auth;
+pub(crate) mod backends;
 mod balance;
 pub(crate) mod budget;
 pub(crate) mod cache;
@@ -229,7 +230,7 @@ fn parse_policies_and_routes(top: &Section<'_>, document: &mut Document) {
     let mut subsets = subset::SubsetCollector::default();
     document.routes =
         route::parse_routes(top, &document.listeners, services, &document.policies, &mut subsets);
-    identity::reserve_identity_headers(&mut document.routes, &document.listeners, &document.policies);
+    identity::reserve_identity_headers(document);
     set_default_probe_hosts(document);
     add_subset_services(&mut document.services, subsets);
     let canaries = document.routes.iter().map(|route| (&route.action, route.canary.as_deref()));

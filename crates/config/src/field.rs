@@ -66,6 +66,23 @@ const FOREIGN_KEY_NAMES: &[(&str, &str)] = &[
     ("ssl", "tls"),
 ];
 
+/// Keys that users guess, each with a key that identifies the section and with the form that the section has instead.
+const KEY_ADVICE: &[(&[&str], &str, &str)] = &[
+    (&["port"], "address", "the port belongs in `address`, as in \"127.0.0.1:8080\""),
+    (&["port", "address", "url", "host"], "endpoints", "write endpoints: [\"127.0.0.1:9000\"]"),
+    (&["port", "address", "url", "endpoints", "to"], "respond", "write service: 127.0.0.1:9000"),
+    (
+        &["host", "hosts", "path", "path_prefix", "methods"],
+        "respond",
+        "put it inside `match`, as in match: { host: example.com, path_prefix: /api }",
+    ),
+    (
+        &["strip_prefix", "rate_limit", "cors", "compress", "basic_auth", "jwt", "cache", "ip_allow"],
+        "respond",
+        "put it in the list `policies`, as in policies: [{ strip_prefix: /api }]",
+    ),
+];
+
 /// Up to this many keys, a scan finds duplicates faster than a hash table.
 const SCANNED_KEYS_MAX: usize = 16;
 
@@ -159,10 +176,14 @@ impl<'a> Field<'a> {
                 .then_some(*own)
             };
             let same = FOREIGN_KEY_NAMES.iter().find_map(same);
-            let suggestion = match same.or_else(|| self.report.nearest(name, keys.iter().map(|key| key.name)))
-            {
+            // `port` is one letter away from `part`, but never a misspelling of it.
+            let similar = keys.iter().map(|key| key.name).filter(|key| !(name == "port" && *key == "part"));
+            let suggestion = match same.or_else(|| self.report.nearest(name, similar)) {
                 Some(key) => format!("did you mean `{key}`?"),
-                None => format!("the keys here are {}", format_word_list(&names())),
+                None => advice_for_key(name, keys).map_or_else(
+                    || format!("the keys here are {}", format_word_list(&names())),
+                    str::to_owned,
+                ),
             };
             self.report.add(place, &field.path, format!("unknown key `{}`", shown(name)), Some(suggestion));
         }
@@ -194,6 +215,9 @@ impl<'a> Field<'a> {
         for (name, place, field) in pairs {
             match check_name(name) {
                 Ok(()) => named.push((name, field)),
+                Err(_) if self.report.generated_names.contains(&(self.section_name(), name.to_owned())) => {
+                    named.push((name, field));
+                }
                 Err(rule) => {
                     let problem = format!("`{}` cannot be a name", shown(name));
                     self.report.add(place, &self.path, problem, Some(rule.into()));
@@ -201,6 +225,11 @@ impl<'a> Field<'a> {
             }
         }
         Some(named)
+    }
+
+    /// Returns the top-level section that this field is, if a short form can add entries to that section.
+    fn section_name(&self) -> &'static str {
+        ["services", "policies", "budgets"].into_iter().find(|name| *name == self.path).unwrap_or_default()
     }
 
     /// Reads a mapping with arbitrary string keys.
@@ -311,7 +340,20 @@ impl<'a> Field<'a> {
         let name = self.text_as("a name")?;
         match check_name(name) {
             Ok(()) => Some(name),
+            // Only the expansion of a short form gives this style to a name in the gateway document.
+            Err(_)
+                if matches!(self.node.value, Value::Scalar { style: Style::Given, .. })
+                    && !self.report.generated_names.is_empty() =>
+            {
+                Some(name)
+            }
             Err(rule) => {
+                let is_address = self.path.ends_with(".service") && name.contains(':');
+                let rule = if is_address {
+                    "only a route's own `service` can be an address; declare a service with these `endpoints`"
+                } else {
+                    rule
+                };
                 self.problem(format!("`{}` cannot be a name", shown(name)), Some(rule.into()));
                 None
             }
@@ -499,6 +541,15 @@ pub fn is_null(node: &Node) -> bool {
     matches!(&node.value, Value::Scalar { text, style: Style::Plain } if classify_plain_scalar(text) == ScalarType::Null)
 }
 
+/// Returns how a section with these `keys` expresses the unknown key `name`.
+fn advice_for_key(name: &str, keys: &[Key]) -> Option<&'static str> {
+    let has = |wanted: &str| keys.iter().any(|key| key.name == wanted);
+    KEY_ADVICE
+        .iter()
+        .find(|(names, known, _)| names.contains(&name) && has(known))
+        .map(|(.., advice)| *advice)
+}
+
 /// Describes a value for an error message.
 fn describe_value(node: &Node) -> String {
     match &node.value {
@@ -627,7 +678,7 @@ impl Display for WordList<'_> {
     }
 }
 
-fn join_key_path(path: &str, key: &str) -> String {
+pub(crate) fn join_key_path(path: &str, key: &str) -> String {
     let key = shown_or_borrowed(key);
     if path.is_empty() { key.into_owned() } else { [path, ".", &key].concat() }
 }

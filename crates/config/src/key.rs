@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 /// One key of a section.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Key {
     /// The key's name in YAML.
     pub name: &'static str,

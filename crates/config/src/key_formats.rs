@@ -199,10 +199,20 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "policies.*.ext_proc.allow_mode_override",
             "policies.*.ext_proc.host",
             "policies.*.jwt.resource_metadata",
+            "policies.*.rate_limit.burst",
+            "policies.*.rate_limit.enforce",
+            "policies.*.rate_limit.key",
+            "policies.*.rate_limit.on_partition",
+            "policies.*.rate_limit.per",
+            "policies.*.rate_limit.rate",
+            "policies.*.rate_limit.scope",
             "routes.*.accel_redirect",
             "routes.*.follow_redirect",
             "routes.*.internal",
+            "routes.*.match.host.*",
             "routes.*.models.*.*.context_fallback",
+            "routes.*.policies.*.*",
+            "routes.*.service.<address>",
             "services.*.fastcgi.resolve_links",
             "services.*.health_check.port",
             "services.*.pool.max_requests",
@@ -296,6 +306,7 @@ fn contains_key_path(node: &Node, path: &str) -> bool {
         Value::Scalar { text, .. } if step == "<Unix socket>" => {
             text.starts_with(crate::address::UNIX_SOCKET_PREFIX)
         }
+        Value::Scalar { text, .. } if step == "<address>" => text.contains(':'),
         Value::Scalar { text, .. } if step == "<fastcgi>" => text == "fastcgi",
         Value::Scalar { text, .. } if step == "<share>" => text == "share",
         Value::Scalar { text, .. } if step == "<udp>" => text == "udp",
@@ -376,6 +387,21 @@ mod tests {
                 "{keys}"
             );
         }
+    }
+
+    #[test]
+    fn short_forms_are_refused_before_format_9() {
+        for keys in ["service: 'a:1'", "match: { host: [a] }", "policies: [a, { compress: {} }]"] {
+            let document = format!("routes: [{{ {keys} }}]");
+            assert!(
+                check_key_formats(&document, "", 8).is_err() && check_key_formats(&document, "", 9).is_ok(),
+                "{keys}"
+            );
+        }
+        assert_eq!(
+            check_key_formats("routes: [{ service: a, match: { host: a }, policies: [a] }]", "", 8),
+            Ok(())
+        );
     }
 
     #[test]

@@ -126,7 +126,10 @@ fn wrong_file_type_problem(root: &Node) -> Option<Problem> {
     (is_map && !has_own && has_other).then(|| {
         Problem::general(
             "this is a gateway document, not a node file",
-            Some("name it in the node file: gateway: { file: … }".into()),
+            Some(
+                "run `gogate serve FILE` without --config, or name it in the node file: gateway: { file: … }"
+                    .into(),
+            ),
         )
     })
 }

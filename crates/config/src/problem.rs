@@ -3,6 +3,7 @@
 use std::{
     borrow::Cow,
     cell::{Cell, RefCell},
+    collections::HashSet,
     fmt,
     path::PathBuf,
 };
@@ -101,6 +102,8 @@ pub struct Report {
     is_stored: bool,
     /// Whether the input is one part of a document, which may refer to the entries of other parts.
     pub(crate) is_lone_part: bool,
+    /// The section and the name of each entry that a short form has generated.
+    pub(crate) generated_names: HashSet<(&'static str, String)>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]
@@ -205,6 +208,10 @@ impl Report {
 
     /// Records an error.
     pub fn add(&self, place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) {
+        self.add_problem(Problem::at(place, path, problem, suggestion));
+    }
+
+    pub(crate) fn add_problem(&self, problem: Problem) {
         let mut problems = self.problems.borrow_mut();
         if problems.len() > PROBLEMS_MAX {
             return;
@@ -216,7 +223,7 @@ impl Report {
             ));
             return;
         }
-        problems.push(Problem::at(place, path, problem, suggestion));
+        problems.push(problem);
     }
 
     /// Records a warning about a valid but risky setting.

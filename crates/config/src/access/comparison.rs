@@ -51,6 +51,8 @@ pub fn may_change_access(before: &str, after: &str) -> bool {
 /// Returns the access that `after` grants and `before` does not. Both must have been parsed without the values of stored secrets.
 #[must_use]
 pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
+    let documents = crate::with_shared_backends([before, after]);
+    let (before, after) = (&*documents[0], &*documents[1]);
     let http = before.listeners.iter().filter(|(_, listener)| listener.is_http());
     let old_tables: BTreeMap<_, _> =
         http.map(|(name, _)| (name.as_str(), RouteTable::new(before, name))).collect();

@@ -120,7 +120,9 @@ pub(super) fn parse_route_action(
     }
     if written.is_empty() {
         let suggestion = match declared.keys().next() {
-            Some(name) if declared.len() == 1 => format!("add service: {name}"),
+            Some(name) if declared.len() == 1 && !crate::generated_name::is_generated(name) => {
+                format!("add service: {name}")
+            }
             _ => "add service: with the name of one under `services`".into(),
         };
         section.field.problem("`service` is missing", Some(suggestion));

@@ -1,6 +1,6 @@
 //! The `budgets` section, which defines rate limits and concurrency limits.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
 use http::HeaderName;
 use serde_json::{Value, json};
@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::{
     super::{
         field::{Field, Section, format_duration},
-        kind::{BOOLEAN, DAY, duration_range, fn_parser, integer_range, keywords},
+        key::Key,
+        kind::{BOOLEAN, DAY, NAME, duration_range, fn_parser, integer_range, keywords},
         problem::shown,
         table::{Table, open, section},
     },
@@ -38,6 +39,46 @@ section! {
         enforce: bool = open(BOOLEAN).or("true"),
         /// The name of the team's part of the document that owns this limit; `default` if omitted.
         part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
+    }
+}
+
+section! {
+    /// A reference to a rate or concurrency limit that is declared under `budgets`.
+    pub(crate) struct BudgetRef => BudgetRefSpec {
+        /// The name of a rate or concurrency limit under `budgets`.
+        budget: String = open(NAME).required("add budget: with the name of one under `budgets`"),
+    }
+}
+
+/// The keys of a budget that `rate_limit` accepts in place of `budget`.
+pub(crate) const RATE_KEYS: [&str; 7] = ["rate", "per", "burst", "key", "scope", "on_partition", "enforce"];
+
+/// The value of `rate_limit`. Its table also has the keys of the short form, which has been expanded when the value is read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RateLimitKeys {
+    pub budget: String,
+}
+
+impl Table for RateLimitKeys {
+    fn keys() -> &'static [Key] {
+        static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+            let own = BudgetKeys::keys().iter().filter(|key| RATE_KEYS.contains(&key.name));
+            let adapt = |key: &Key| {
+                let default = if key.name == "on_partition" { Some("share") } else { key.default };
+                Key { is_required: false, default, ..key.clone() }
+            };
+            BudgetRef::keys().iter().chain(own).map(adapt).collect()
+        });
+        &KEYS
+    }
+
+    fn read(section: &Section<'_>) -> Option<Self> {
+        if section.get("budget").is_none() {
+            let suggestion = "add rate: 100, or budget: with the name of one under `budgets`";
+            section.field.problem("`rate` or `budget` is missing", Some(suggestion.into()));
+            return None;
+        }
+        BudgetRef::read(section).map(|BudgetRef { budget }| Self { budget })
     }
 }
 

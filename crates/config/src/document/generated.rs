@@ -334,10 +334,10 @@ fn adapt_route(
 
 /// Recomputes the reserved identity headers. Earlier reservations stay, because their policy may have been
 /// removed from the document after it failed to load.
-fn extend_reserved_headers(Document { routes, listeners, policies, .. }: &mut Document) {
-    let before: Vec<_> = routes.iter().map(|route| Arc::clone(&route.reserved_fields)).collect();
-    identity::reserve_identity_headers(routes, listeners, policies);
-    for (route, before) in routes.iter_mut().zip(before).filter(|(_, before)| !before.is_empty()) {
+fn extend_reserved_headers(document: &mut Document) {
+    let before: Vec<_> = document.routes.iter().map(|route| Arc::clone(&route.reserved_fields)).collect();
+    identity::reserve_identity_headers(document);
+    for (route, before) in document.routes.iter_mut().zip(before).filter(|(_, before)| !before.is_empty()) {
         let all: HashSet<_> = route.reserved_fields.iter().chain(before.iter()).cloned().collect();
         route.reserved_fields = all.into_iter().collect();
     }

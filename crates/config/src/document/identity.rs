@@ -12,11 +12,15 @@ use std::{
 use http::HeaderName;
 
 use super::{
+    Document,
+    backends::Backends,
     listener::{Listener, inherited_policy_lists},
     policy::{Policy, PolicyKind},
     route::Route,
+    service::Service,
     subset::declared_name,
 };
+use crate::generated_name::is_generated;
 
 /// The identity headers that one route sets and reads, with its own and its listeners' policies.
 pub(crate) struct IdentityFlow<'a> {
@@ -66,9 +70,7 @@ pub(crate) fn identity_flows<'a>(
 
 /// Records in each route's [`Route::reserved_fields`] the identity headers that clients may not supply.
 pub(super) fn reserve_identity_headers(
-    routes: &mut [Route],
-    listeners: &BTreeMap<String, Listener>,
-    policies: &BTreeMap<String, Policy>,
+    Document { routes, listeners, policies, services, .. }: &mut Document,
 ) {
     let mut by_service: HashMap<&str, HashSet<&HeaderName>> = HashMap::new();
     let mut receivers = Vec::with_capacity(routes.len());
@@ -76,6 +78,7 @@ pub(super) fn reserve_identity_headers(
         services.iter().for_each(|service| by_service.entry(service).or_default().extend(&headers));
         receivers.push((services, verified));
     }
+    share_headers_by_address(&mut by_service, services);
     let mut shared = HashMap::new();
     let reserved = receivers.iter().map(|key @ (services, verified)| {
         Arc::clone(shared.entry(key).or_insert_with(|| {
@@ -90,5 +93,32 @@ pub(super) fn reserve_identity_headers(
     let reserved: Vec<_> = reserved.collect();
     for (route, fields) in routes.iter_mut().zip(reserved) {
         route.reserved_fields = fields;
+    }
+}
+
+/// Gives a route's address the headers of every service at that address, and each declared service the headers of such routes.
+fn share_headers_by_address<'a>(
+    by_service: &mut HashMap<&'a str, HashSet<&HeaderName>>,
+    services: &'a BTreeMap<String, Service>,
+) {
+    let Some(backends) = Backends::find(&[services]) else { return };
+    let (mut groups, mut additions) = (HashMap::<_, Vec<_>>::new(), Vec::new());
+    for (name, backend) in services.iter().filter_map(|(name, own)| Some((name, backends.name_of(own)?))) {
+        groups.entry(backend).or_default().push(name.as_str());
+    }
+    for names in groups.into_values() {
+        let headers_of = |only_generated: bool| -> HashSet<_> {
+            let chosen = names.iter().filter(|name| is_generated(name) || !only_generated);
+            chosen.filter_map(|name| by_service.get(name)).flatten().copied().collect()
+        };
+        let (of_all, of_generated) = (headers_of(false), headers_of(true));
+        additions.extend(
+            names
+                .iter()
+                .map(|name| (*name, if is_generated(name) { of_all.clone() } else { of_generated.clone() })),
+        );
+    }
+    for (name, headers) in additions {
+        by_service.entry(name).or_default().extend(headers);
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 
 section! {
     /// A service that can respond to the requests for a model.
-    pub struct ModelTarget => ModelTargetSpec {
+    pub(crate) struct ModelTargetKeys => ModelTargetSpec {
         /// The name of the service.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// The service's name for the model; by default the name that the client has sent.
@@ -25,6 +25,15 @@ section! {
         /// Whether a prompt that exceeds this target's context window goes to the next target.
         context_fallback: bool = open(BOOLEAN).or("false"),
     }
+}
+
+/// A service that can respond to the requests for a model.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ModelTarget {
+    /// The name of the service.
+    pub service: String,
+    /// The service's name for the model; by default the name that the client has sent.
+    pub model: Option<String>,
 }
 
 const MODELS_MAX: usize = 1000;
@@ -35,13 +44,13 @@ const MODEL_NAME_BYTES_MAX: usize = 256;
 pub(super) const MODEL_NAME: FnParser<String> =
     fn_parser(|field| check_model_name(field, field.text_as("the name of a model")?), text_schema);
 
-const TARGET_LIST: List<NestedSection<ModelTarget, ModelTarget>> = list("targets", nested_section())
+const TARGET_LIST: List<NestedSection<ModelTargetKeys, ModelTargetKeys>> = list("targets", nested_section())
     .not_empty("the list is empty, so no service would respond", "add { service: NAME }");
 
 /// Describes a route's `models`, which [`parse_models`] reads once the services are known.
 pub(super) const MODELS: FnParser<()> =
     fn_parser(|_| Some(()), || json!({ "type": "object", "additionalProperties": TARGET_LIST.schema() }))
-        .with_named_sections::<ModelTarget>();
+        .with_named_sections::<ModelTargetKeys>();
 
 /// The language models of a route.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +58,8 @@ pub struct Models {
     targets: BTreeMap<String, Vec<ModelTarget>>,
     /// The services of all targets, without duplicates.
     services: Vec<String>,
+    /// The targets that have `context_fallback`, by the name of the model.
+    context_fallbacks: BTreeMap<String, Vec<ModelTarget>>,
 }
 
 impl Models {
@@ -62,6 +73,16 @@ impl Models {
     #[must_use]
     pub fn services(&self) -> &[String] {
         &self.services
+    }
+
+    pub(super) fn services_mut(&mut self) -> &mut [String] {
+        &mut self.services
+    }
+
+    /// Returns whether a prompt that is too long for this target of `model` goes to the next target.
+    #[must_use]
+    pub fn has_context_fallback(&self, model: &str, target: &ModelTarget) -> bool {
+        self.context_fallbacks.get(model).is_some_and(|targets| targets.contains(target))
     }
 
     /// Removes the targets of a service that cannot run on this node. A model may be left without any target.
@@ -88,18 +109,25 @@ pub(super) fn parse_models(field: &Field<'_>, check_service: &ServiceCheck<'_>) 
     let models = entries.iter().filter_map(|(name, field)| {
         Some((check_model_name(field, name)?, parse_targets(field, check_service)?))
     });
-    let targets: BTreeMap<_, _> = models.collect_btree();
+    let (mut targets, mut context_fallbacks) = (BTreeMap::new(), BTreeMap::new());
+    for (name, keys) in models {
+        let to_target =
+            |keys: &ModelTargetKeys| ModelTarget { service: keys.service.clone(), model: keys.model.clone() };
+        context_fallbacks
+            .insert(name.clone(), keys.iter().filter(|own| own.context_fallback).map(to_target).collect());
+        targets.insert(name, keys.iter().map(to_target).collect::<Vec<_>>());
+    }
     let services: BTreeSet<_> = targets.values().flatten().map(|own| own.service.clone()).collect_btree();
-    Some(Models { targets, services: services.into_iter().collect() })
+    Some(Models { targets, services: services.into_iter().collect(), context_fallbacks })
 }
 
-fn parse_targets(field: &Field<'_>, check_service: &ServiceCheck<'_>) -> Option<Vec<ModelTarget>> {
+fn parse_targets(field: &Field<'_>, check_service: &ServiceCheck<'_>) -> Option<Vec<ModelTargetKeys>> {
     let items = TARGET_LIST.items(field)?;
     if items.len() > TARGETS_MAX {
         field.problem(format!("{} targets are more than {TARGETS_MAX}", items.len()), None);
     }
     let parse = |item: &Field<'_>| {
-        let target = ModelTarget::of(item)?;
+        let target = ModelTargetKeys::of(item)?;
         check_service(&item.child("service")?, target.service.clone())?;
         Some(target)
     };

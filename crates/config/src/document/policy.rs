@@ -22,7 +22,7 @@ use super::{
         yaml,
     },
     auth::{self, ApiKey, BasicAuth, CredentialPlace, ForwardAuth},
-    budget::{Budget, check_budget_reference},
+    budget::{Budget, BudgetRef, BudgetRefSpec, RateLimitKeys, check_budget_reference},
     cache::Cache,
     compress::{Compress, fill_compression_defaults},
     consumer_access::ConsumerAccess,
@@ -50,8 +50,8 @@ section! {
         cors: Option<Cors> = open(validated(validate_cors)),
         /// Limits concurrent requests, either to a number per node or by a `budget` that has `in_flight`.
         max_in_flight: Option<PolicyKind> as Option<Shorthand<u64, BudgetRefSpec>> = open(fn_parser(parse_max_in_flight, max_in_flight_schema).with_nested_section::<BudgetRef>()),
-        /// Limits the request rate by a limit that is declared under `budgets`.
-        rate_limit: Option<BudgetRef> as Option<BudgetRefSpec> = open(nested_section()),
+        /// Limits the request rate, either to its own `rate` or by a `budget` that is declared under `budgets`.
+        rate_limit: Option<RateLimitKeys> as Option<BudgetRefSpec> = open(nested_section()),
         /// Requires a JSON Web Token.
         jwt: Option<Jwt> as Option<super::jwt::JwtSpec> = open(validated(validate_jwt_policy)),
         /// Requires an API key.
@@ -109,14 +109,6 @@ section! {
         header: HeaderName = open(EDITABLE_HEADER).or("X-Request-ID"),
         /// Which clients may supply their own request ID, provided that it is well-formed.
         trust: TrustId as Option<String> = open(keywords(&REQUEST_ID_TRUST_NAMES)).or("anyone"),
-    }
-}
-
-section! {
-    /// A reference to a rate or concurrency limit that is declared under `budgets`.
-    pub(crate) struct BudgetRef => BudgetRefSpec {
-        /// The name of a rate or concurrency limit under `budgets`.
-        budget: String = open(NAME).required("add budget: with the name of one under `budgets`"),
     }
 }
 
@@ -474,6 +466,14 @@ fn parse_policy(
     }
     if let (Some(pages), Some(field)) = (&keys.error_service, inside("error_service", "service")) {
         check_service_reference(&field, pages.service.clone(), services);
+    }
+    if let (Some(pages), Some(field)) = (&keys.error_service, inside("error_service", "statuses"))
+        && pages.statuses.iter().any(|range| *range.start() < 400)
+    {
+        field.warning(
+            "codes below 400 have no effect, because only errors are replaced",
+            Some("remove them".into()),
+        );
     }
     if let (Some(authz), Some(field)) = (&keys.ext_authz, inside("ext_authz", "body"))
         && authz.pack_as_bytes.is_none()

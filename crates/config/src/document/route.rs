@@ -7,12 +7,16 @@ use std::{
 };
 
 use http::HeaderName;
+use serde_json::json;
 
 use super::{
     super::{
         address::HostPattern,
         field::{Field, Section},
-        kind::{BOOLEAN, FnParser, List, NAME, TIMEOUT, deferred, list, nested_section, validated},
+        kind::{
+            BOOLEAN, FnParser, List, NAME, TIMEOUT, ValueParser, deferred, fn_parser, list, name_schema,
+            nested_section, union_schema, validated,
+        },
         path_regex::Automaton,
         problem::on_line,
         table::{Map, Table, open, section},
@@ -24,7 +28,7 @@ use super::{
     listener::{Listener, inherited_policy_lists},
     models::{MODELS, ModelTargetSpec},
     ownership::{self, OWNER_NAME_PARSER},
-    policy::Policy,
+    policy::{Policy, PolicyKeys},
     redirect::{Redirect, is_redirect_loop},
     retries::Retries,
     route_match::{Hosts, InternalRedirects, Match, MatchKeys, PathPattern, parse_route_match},
@@ -44,8 +48,8 @@ section! {
         listeners: () as Vec<String> = open(deferred(LISTENER_NAME_LIST)).or_empty(),
         /// The conditions that a request must meet; by default all requests match.
         r#match: () as Option<super::route_match::MatchSpec> = open(deferred(nested_section::<MatchKeys>())).or_empty(),
-        /// Sends requests to this service.
-        service: Option<String> = open(NAME),
+        /// Sends requests to the service of this name, or to this address.
+        service: Option<String> = open(SERVICE),
         /// Uses only the service's registered instances that match this subset.
         subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// Distributes requests over several services.
@@ -65,8 +69,8 @@ section! {
         mirrors: () as Vec<action::MirrorSpec> = open(deferred(list("mirrors", nested_section::<Mirror>()))).or_empty(),
         /// Shifts requests from `service` to a new service step by step, while the cluster compares the two.
         canary: Option<Canary> = open(nested_section()),
-        /// Names of policies that apply.
-        policies: () as Vec<String> = open(deferred(POLICY_NAME_LIST)).or_empty(),
+        /// The policies that apply, each by its name or with its own settings.
+        policies: () as Vec<String> = open(deferred(list("policies", POLICY))).or_empty(),
         /// Listener policies from which this route is exempt.
         without: () as Vec<String> = open(deferred(POLICY_NAME_LIST)).or_empty(),
         /// Accepts paths with `%2F`.
@@ -86,6 +90,15 @@ section! {
         part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
     }
 }
+
+// These parsers receive names only, because the short forms that their schemas describe have been expanded.
+const SERVICE: FnParser<String> = fn_parser(
+    |field| NAME.read(field),
+    || json!({ "type": "string", "pattern": format!("{}|:", name_schema()["pattern"].as_str().unwrap_or_default()) }),
+);
+const POLICY: FnParser<String> =
+    fn_parser(|field| NAME.read(field), || union_schema(name_schema(), PolicyKeys::schema()))
+        .with_nested_section::<PolicyKeys>();
 
 const LISTENER_NAME_LIST: List<FnParser<String>> = list("listener names", NAME).not_empty(
     "the list is empty, so the route could not be reached",

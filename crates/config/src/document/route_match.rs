@@ -6,7 +6,7 @@ use super::{
         field::{Field, Section},
         kind::{
             BOOLEAN, FnParser, IntegerRange, ValueParser, deferred, fn_parser, integer_range, list,
-            nested_section, ok_or_report, path_schema, string_map_schema, text_schema,
+            nested_section, ok_or_report, path_schema, string_map_schema, text_schema, union_schema,
         },
         path_regex,
         problem::{Refusal, shown},
@@ -18,11 +18,11 @@ use super::{
 
 /// Declares a section with the keys that `match` and the items of `match.not` have in common.
 macro_rules! conditions_section {
-    ({ $($head:tt)+ } $($more:tt)*) => {
+    ({ $($head:tt)+ } host_schema: $host_schema:expr; $($more:tt)*) => {
         section! {
             $($head)+ {
                 /// The host to match: `api.example.com`, or `*.example.com` for all its subdomains.
-                host: HostPattern as Option<String> = open(fn_parser(parse_host_pattern, text_schema)).or_empty(),
+                host: HostPattern as Option<String> = open(fn_parser(parse_host_pattern, $host_schema)).or_empty(),
                 /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
                 /// `a.b.example.com`.
                 one_level: bool = open(BOOLEAN).or("false"),
@@ -57,6 +57,7 @@ conditions_section! {
         /// The conditions in an item of `match.not`.
         struct ConditionKeys => ExclusionSpec
     }
+    host_schema: text_schema;
 }
 
 conditions_section! {
@@ -64,6 +65,7 @@ conditions_section! {
         /// The settings under `match`, as written in the gateway document.
         pub(crate) struct MatchKeys: Default => MatchSpec
     }
+    host_schema: || union_schema(text_schema(), serde_json::json!({ "type": "array", "items": text_schema(), "minItems": 1 }));
     /// Excludes the requests that meet all conditions of one of these items.
     not: () as Vec<ExclusionSpec> = open(deferred(list("sets of conditions", nested_section::<ConditionKeys>()))).or_empty(),
     /// Among matching routes, the highest priority wins, however specific the others are.

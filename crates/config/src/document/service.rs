@@ -386,6 +386,13 @@ fn parse_service(field: &Field<'_>) -> Option<Service> {
         // The PROXY header names one client, so the connection must not be reused for another.
         service.pool.max_idle = 0;
     }
+    let weights_differ = service.endpoints.windows(2).any(|pair| pair[0].weight != pair[1].weight);
+    if let Some(field) =
+        section.get("endpoints").filter(|_| weights_differ && service.balance == Balance::RoundRobin)
+    {
+        let problem = "the weights have no effect, because `round_robin` sends the same number of requests to each endpoint";
+        field.warning(problem, Some("add balance: weighted_round_robin".into()));
+    }
     if let Some((field, outlier)) = section.get("outlier").zip(service.outlier.as_ref()) {
         warn_of_partial_failover(field, outlier, &service.endpoints);
     }

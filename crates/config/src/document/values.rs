@@ -79,7 +79,10 @@ pub(super) fn report_undeclared_name<T>(
     declared: &BTreeMap<String, T>,
     otherwise: &str,
 ) {
-    let near = field.report.nearest(name, declared.keys().map(String::as_str));
+    let near = field.report.nearest(
+        name,
+        declared.keys().map(String::as_str).filter(|own| !crate::generated_name::is_generated(own)),
+    );
     if field.report.is_lone_part {
         let suggestion = near
             .map_or_else(|| "--with FILE checks that".into(), |near| format!("or did you mean `{near}`?"));
@@ -146,6 +149,14 @@ pub(super) fn parse_header_name(field: &Field<'_>, text: &str) -> Option<HeaderN
 pub(super) const PATH_PREFIX: FnParser<String> = fn_parser(parse_path_prefix, path_schema);
 
 fn parse_path_prefix(field: &Field<'_>) -> Option<String> {
+    if field.scalar().is_some_and(|text| ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word)))
+    {
+        field.problem(
+            "expected a prefix, found a boolean",
+            Some("write the prefix itself, such as /api".into()),
+        );
+        return None;
+    }
     let text = PATH.read(field)?;
     if let Some(prefix) = text.strip_suffix('/') {
         let suggestion = match prefix {

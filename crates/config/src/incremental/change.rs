@@ -158,6 +158,27 @@ impl<'a> AffectedEntries<'a> {
         }
     }
 
+    /// Returns whether the change needs the whole document, because its scope cannot name the entries that short forms generate.
+    pub(super) fn has_short_forms(&self) -> bool {
+        self.ids.iter().chain(&self.candidate.removed).any(|id| self.candidate.entry(*id).has_short_forms)
+    }
+
+    /// Returns whether one of the `services` has or gets an address that a route has as a short form. That route then depends on the
+    /// service and its routes, although it does not name the service.
+    fn shares_short_address(
+        &self,
+        services: &BTreeSet<String>,
+        new: &BTreeMap<EntryId, EntryRelations>,
+    ) -> bool {
+        let index = self.candidate.index;
+        let stored = services
+            .iter()
+            .filter_map(|name| index.find(Section::Services, name))
+            .map(|id| index.relations_of(id));
+        let mut addresses = stored.chain(new.values()).flat_map(|own| &own.addresses);
+        addresses.any(|topic| index.relations.entries(*topic).next().is_some())
+    }
+
     fn is_unaffected(&self, id: EntryId) -> bool {
         !self.ids.contains(&id) && !self.candidate.removed.contains(&id)
     }
@@ -205,6 +226,9 @@ impl<'a> AffectedEntries<'a> {
         let (candidate, mut excerpt) = (self.candidate, Excerpt::new(self.candidate)?);
         excerpt.include(self.ids.iter().copied())?;
         loop {
+            if self.has_short_forms() {
+                return None;
+            }
             let (tree, route_positions) = excerpt.entry_tree();
             let settings = Some(&candidate.index.parsed_settings);
             let (document, warnings) = match validation {
@@ -226,7 +250,9 @@ impl<'a> AffectedEntries<'a> {
                 services.extend(own.services.iter().map(ToString::to_string));
                 hosts.extend(own.certified_host);
             }
-            if hosts.into_iter().any(|host| self.changes_variants(host, &topics)) {
+            if hosts.into_iter().any(|host| self.changes_variants(host, &topics))
+                || self.shares_short_address(&services, &relations)
+            {
                 return None;
             }
             let sizes = (self.ids.len(), excerpt.ids().len());

@@ -13,6 +13,7 @@ use crate::{
     field::is_null,
     given::child,
     merge::non_string_value,
+    short_forms::has_short_forms,
     yaml::{self, Node, Style, Value},
 };
 
@@ -34,6 +35,7 @@ pub(super) struct Entry {
     /// The hash of the value without its `part` key.
     pub(super) value_hash: u64,
     pub(super) tree_size: usize,
+    pub(super) has_short_forms: bool,
 }
 
 pub(super) fn hash(value: impl Hash) -> u64 {
@@ -107,6 +109,7 @@ impl Entry {
             parsed: None,
             value_hash: value_hash(value),
             tree_size: key.iter().chain([value]).map(yaml::tree_size).sum(),
+            has_short_forms: has_short_forms(section.key(), value),
         }
     }
 

@@ -14,7 +14,7 @@ use super::{
     text_layout::Section,
 };
 use crate::{
-    address::HostPattern,
+    address::{HostPattern, canonical_address},
     check,
     document::{DEFAULT_PART, Document},
     layout::{BLOCK_STYLE_MEMBERS_MAX, ParsedText},
@@ -24,8 +24,7 @@ use crate::{
         entries::{DocumentEntry, Entries, is_json},
         replace::{check_for_new_problems, fail_if_any_problems, ownership_problems},
         rights::{
-            canonical_address, canonical_header_name, host_pattern_domain, parent_domains, policy_address,
-            service_addresses,
+            canonical_header_name, host_pattern_domain, parent_domains, policy_address, service_addresses,
         },
     },
     problem::{Problem, Report},
@@ -133,6 +132,7 @@ impl Submission<'_> {
         candidate.totals.check_sizes()?;
         let mut affected = or_decline(AffectedEntries::new(&candidate))?;
         let Some(validated) = affected.validate(Validation::Submitted) else {
+            or_decline((!affected.has_short_forms()).then_some(()))?;
             let (before, _, after) =
                 or_decline(self.surroundings(&candidate, &affected, self.suggestible_entries()))?;
             check_for_new_problems(&before, &after, self.part)?;

@@ -14,15 +14,18 @@ use super::{
 };
 use crate::{
     access::{PathRewrite, has_exclusions, is_protected},
-    address::HostPattern,
+    address::{HostPattern, canonical_address},
     document::{
-        Action, Document, PathPattern, PolicyKind, Route, declared_name,
+        Action, Document, PathPattern, PolicyKind, Route,
+        backends::written_addresses,
+        declared_name,
         identity::{IdentityFlow, identity_flows},
     },
+    generated_name::is_generated,
     given::child,
-    named_parts::rights::{
-        canonical_address, canonical_header_name, host_pattern_domain, parent_domains, service_addresses,
-    },
+    named_parts::rights::{canonical_header_name, host_pattern_domain, parent_domains, service_addresses},
+    problem::Report,
+    short_forms::{LongEntry, expand_entry},
     yaml::Node,
 };
 
@@ -61,6 +64,8 @@ pub(super) enum Topic<'a> {
     DomainOwner(&'a str),
     /// The services with an endpoint at a canonical address. The variant is the part.
     AddressOwner(&'a str),
+    /// The routes that have this canonical address in place of the name of a service.
+    ShortAddress(&'a str),
     /// The policies that pass an identity in a canonical header. The variant is the part.
     HeaderOwner(&'a str),
 }
@@ -79,6 +84,8 @@ pub(super) struct EntryRelations {
     pub(super) certified_host: Option<TopicId>,
     /// The declared services that a route uses.
     pub(super) services: Box<[Arc<str>]>,
+    /// The [`Topic::ShortAddress`] of each address of a service.
+    pub(super) addresses: Box<[TopicId]>,
 }
 
 /// The relations of all entries, ordered by topic and variant.
@@ -137,16 +144,40 @@ impl<'a> RelationFinder<'a> {
             referenced_names(entry.section, node).into_iter().map(|name| (Topic::Name(name).id(), 0)),
         );
         topics.extend(child(node, "shared").map(|_| (Topic::Shared.id(), 0)));
-        match entry.section {
+        // An entry with short forms also stands for the entries that it generates.
+        match expand_entry(entry.section.key(), &entry.name, node, &Report::default()) {
+            None => self.add_topics((entry.section, &entry.name), owner, &mut relations, &mut topics)?,
+            Some(entries) => {
+                for LongEntry { section, name, .. } in entries {
+                    self.add_topics(
+                        (Section::from_key(section)?, &name),
+                        owner,
+                        &mut relations,
+                        &mut topics,
+                    )?;
+                }
+            }
+        }
+        Some(EntryRelations { topics: topics.into(), ..relations })
+    }
+
+    fn add_topics(
+        &self,
+        (section, name): (Section, &str),
+        owner: u64,
+        relations: &mut EntryRelations,
+        topics: &mut Vec<(TopicId, u64)>,
+    ) -> Option<()> {
+        match section {
             Section::Routes => {
-                let (route, flow) = self.routes.get(&*entry.name)?;
+                let (route, flow) = self.routes.get(name)?;
                 let host = &route.matches.host;
                 relations.path = Some(path_topic(host, &route.matches.path));
                 relations.certified_host = self.orders_certificates.then(|| Topic::CertifiedHost(host).id());
                 relations.services = flow.services.iter().map(|service| Arc::from(*service)).collect();
                 topics.extend(relations.path.map(|topic| (topic, 0)));
                 topics.extend(relations.certified_host.map(|topic| (topic, hash(&route.listeners))));
-                add_service_topics(route, flow, &mut topics);
+                add_service_topics(route, flow, topics);
                 topics.push((Topic::HostOwner(host).id(), hash((owner, self.restricts_access(route)))));
                 if is_protected(self.document, route) {
                     topics.push((Topic::Protected(host).id(), 0));
@@ -172,12 +203,17 @@ impl<'a> RelationFinder<'a> {
                 topics.extend(domains.map(|domain| (Topic::DomainOwner(domain).id(), owner)));
             }
             Section::Services => {
-                let addresses =
-                    service_addresses(self.document.services.get(&*entry.name)?).map(canonical_address);
+                let service = self.document.services.get(name)?;
+                relations.addresses =
+                    written_addresses(service).map(|address| Topic::ShortAddress(&address).id()).collect();
+                topics.extend(
+                    relations.addresses.iter().filter(|_| is_generated(name)).map(|topic| (*topic, 0)),
+                );
+                let addresses = service_addresses(service).map(canonical_address);
                 topics.extend(addresses.map(|address| (Topic::AddressOwner(&address).id(), owner)));
             }
             Section::Policies => {
-                let kinds = &self.document.policies.get(&*entry.name)?.kinds;
+                let kinds = &self.document.policies.get(name)?.kinds;
                 topics.extend(
                     kinds
                         .iter()
@@ -189,7 +225,7 @@ impl<'a> RelationFinder<'a> {
             }
             Section::Budgets => {}
         }
-        Some(EntryRelations { topics: topics.into(), ..relations })
+        Some(())
     }
 
     fn restricts_access(&self, route: &Route) -> bool {

@@ -18,6 +18,7 @@ use crate::{
     problem::{Place, Problem, Report},
     redact::redact,
     serialize::serialize_tree,
+    short_forms::{LongEntry, expand_entry},
     table::Table,
     yaml::{self, Node, Style, Value},
 };
@@ -172,6 +173,13 @@ impl Entries {
                 .extend(members.map(|((name, part), node)| DocumentEntry::new(section, name, part, node)));
         }
         Ok(entries)
+    }
+
+    /// Replaces the short forms of a valid document with the named entries that they stand for.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expanded(self) -> Self {
+        Self { all: self.all.iter().flat_map(DocumentEntry::long_forms).collect(), ..self }
     }
 
     /// Returns the part that owns the entry `name` in `section`, or `None` if there is no such entry.
@@ -334,6 +342,20 @@ impl DocumentEntry {
             pairs.retain(|(key, _)| !matches!(&key.value, Value::Scalar { text, .. } if text == "part"));
         }
         Self { section, name, part, node: Arc::new(node) }
+    }
+
+    /// Returns the entry without short forms, followed by the entries that these generate. All have the same owner.
+    pub(crate) fn long_forms(&self) -> Vec<Self> {
+        let to_entry = |LongEntry { section, name, node, .. }| Self {
+            section,
+            name,
+            part: self.part.clone(),
+            node: Arc::new(node),
+        };
+        match expand_entry(self.section, &self.name, &self.node, &Report::default()) {
+            Some(entries) => entries.into_iter().map(to_entry).collect(),
+            None => vec![self.clone()],
+        }
     }
 
     pub(crate) fn owner(&self) -> &str {

@@ -13,6 +13,7 @@ use crate::{
     check,
     document::{DEFAULT_PART, Document, SecretReference},
     field::is_null,
+    generated_name,
     layout::{ParsedText, Sources},
     problem::{PROBLEMS_MAX, Problem},
     redact::{redact_secrets_in_comments, without_secrets_in_comments},
@@ -108,7 +109,9 @@ fn validate(root: &Node, new: &Entries, lookup: Option<SecretLookup<'_>>) -> Opt
     // reference is accepted, or for an entry that was validated when it was stored.
     let needs_second_pass = |reference: &SecretReference| {
         let is_key_pair = reference.section == "certificates" && reference.keys.len() == 1;
-        reference.file.is_none() && !is_key_pair && new.owner(&reference.section, &reference.entry).is_some()
+        let may_be_new = generated_name::is_generated(&reference.entry)
+            || new.owner(&reference.section, &reference.entry).is_some();
+        reference.file.is_none() && !is_key_pair && may_be_new
     };
     if resolved.secrets.0.iter().any(needs_second_pass) {
         check::validate_yaml_tree(root).ok()?;

@@ -6,16 +6,16 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
-    net::{Ipv4Addr, SocketAddr},
+    net::SocketAddr,
 };
 
 use http::HeaderName;
 
 use super::entries::{DocumentEntry, Entries, with_route_indexes};
 use crate::{
-    address::HostPattern,
+    address::{HostPattern, canonical_address},
     document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
-    merge,
+    generated_name, merge,
     problem::Problem,
     reference_syntax::secret_name,
     tokens::PartGrant,
@@ -95,16 +95,6 @@ fn host_pattern_covers(wider: &HostPattern, host: &HostPattern) -> bool {
     }
 }
 
-/// Normalizes an address, so that aliases such as the loopback addresses compare equal.
-pub(crate) fn canonical_address(address: &str) -> String {
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    match address.parse::<SocketAddr>().map(|address| address.ip().to_canonical()) {
-        Ok(ip) if !ip.is_loopback() && !ip.is_unspecified() => format!("{ip}:{port}"),
-        Err(_) if host != "localhost" && !host.ends_with(".localhost") => address.to_ascii_lowercase(),
-        _ => format!("{}:{port}", Ipv4Addr::LOCALHOST),
-    }
-}
-
 /// Replaces underscores, because some services treat `X_User` as `X-User`.
 pub(crate) fn canonical_header_name(field: &HeaderName) -> String {
     field.as_str().replace('_', "-")
@@ -141,33 +131,34 @@ impl Rights {
         document: &Document,
     ) -> Vec<Problem> {
         let Self::Limited(limited) = self else { return Vec::new() };
-        let change = ProposedChange::new(limited, part, before, after, document);
+        let [before, after] = [before, after].map(|entries| entries.clone().expanded());
+        let change = ProposedChange::new(limited, part, &before, &after, document);
         let routes: HashMap<&str, &Route> =
             document.routes.iter().map(|route| (&*route.name, route)).collect();
-        let has_new_policy = new.in_section("policies").any(|policy| change.is_added_or_changed(policy));
+        let new: Vec<_> =
+            with_route_indexes(new).map(|(index, entry)| (index, entry, entry.long_forms())).collect();
+        let mut policies =
+            new.iter().flat_map(|(.., entries)| entries).filter(|own| own.section == "policies");
+        let has_new_policy = policies.any(|policy| change.is_added_or_changed(policy));
         let mut problems = Vec::new();
-        for (index, entry) in with_route_indexes(new) {
-            let (mut refusals, is_new) = (PermissionViolations::new(), change.is_added_or_changed(entry));
-            if is_new && entry.name.contains(crate::docker::ENDING) {
+        for (index, written, entries) in &new {
+            let mut refusals = PermissionViolations::new();
+            if written.name.contains(crate::docker::ENDING)
+                && entries.iter().any(|own| change.is_added_or_changed(own))
+            {
                 refusals.push((
                     "use a name with `.docker`, as containers have them".to_owned(),
                     "choose another name",
                 ));
             }
-            let route = routes.get(&*entry.name).filter(|_| entry.section == "routes");
-            if let Some(route) = route.filter(|_| is_new || has_new_policy) {
-                change.check_identity_headers(route, &mut refusals);
+            for entry in entries {
+                let route = routes.get(&*entry.name).copied().filter(|_| entry.section == "routes");
+                change.check_entry(entry, route, has_new_policy, &mut refusals);
             }
-            match (entry.section, route) {
-                _ if !is_new => {}
-                (_, Some(route)) => change.check_route(route, &mut refusals),
-                ("services", _) => change.check_service(entry, &mut refusals),
-                ("policies", _) => change.check_policy(entry, &mut refusals),
-                ("budgets", _) => {}
-                (section, _) => refusals.push((format!("declare {section}"), ASK_ADMINISTRATOR_HINT)),
-            }
+            let mut seen = HashSet::new();
+            refusals.retain(|refusal| seen.insert(refusal.clone()));
             problems.extend(refusals.into_iter().map(|(refused, suggestion)| {
-                entry.problem(index, format!("a token of the part `{part}` may not {refused}"), suggestion)
+                written.problem(*index, format!("a token of the part `{part}` may not {refused}"), suggestion)
             }));
         }
         problems
@@ -242,6 +233,27 @@ impl<'a> ProposedChange<'a> {
         let kinds = policies.flat_map(|(_, policy)| &policy.kinds);
         let identities = kinds.flat_map(PolicyKind::identity_headers).map(canonical_header_name).collect();
         Self { limited, part, document, before, after, hosts, domains, addresses, identities }
+    }
+
+    fn check_entry(
+        &self,
+        entry: &DocumentEntry,
+        route: Option<&Route>,
+        has_new_policy: bool,
+        refusals: &mut PermissionViolations,
+    ) {
+        let is_new = self.is_added_or_changed(entry);
+        if let Some(route) = route.filter(|_| is_new || has_new_policy) {
+            self.check_identity_headers(route, refusals);
+        }
+        match (entry.section, route) {
+            _ if !is_new => {}
+            (_, Some(route)) => self.check_route(route, refusals),
+            ("services", _) => self.check_service(entry, refusals),
+            ("policies", _) => self.check_policy(entry, refusals),
+            ("budgets", _) => {}
+            (section, _) => refusals.push((format!("declare {section}"), ASK_ADMINISTRATOR_HINT)),
+        }
     }
 
     fn is_added_or_changed(&self, entry: &DocumentEntry) -> bool {
@@ -365,6 +377,8 @@ impl<'a> ProposedChange<'a> {
         // Check that the token may use this service name, because the new service would expose any instances
         // that others registered under that name.
         let may_have_name = match &self.limited.grant.services[..] {
+            // No instance can register under a generated name.
+            _ if generated_name::is_generated(&entry.name) => true,
             [] => !self.limited.registered.contains(&entry.name),
             granted => granted.iter().any(|pattern| pattern.matches(&entry.name)),
         };

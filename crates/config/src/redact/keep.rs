@@ -12,8 +12,10 @@ use std::{
 use super::{DocumentSecrets, MARK, Secrecy, SourceScalar, redact, redacted_form, source_scalars};
 use crate::{
     collect::CollectBTree,
+    document::policy::PolicyKeys,
     given::child,
     problem::Place,
+    table::Table,
     yaml::{self, Node, Value},
 };
 
@@ -134,8 +136,15 @@ fn group_items_by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Nod
     named.into_iter().map(|(name, items)| (name, counted(items))).collect()
 }
 
+/// A policy inside a route has no name, and is identified by its first key.
 fn list_item_name(item: &Node) -> &str {
-    child(item, "name").and_then(Node::scalar_text).unwrap_or_default()
+    let first_key = if let Value::Map(pairs) = &item.value {
+        pairs.first().and_then(|(key, _)| key.scalar_text())
+    } else {
+        None
+    };
+    let kind = first_key.filter(|name| PolicyKeys::keys().iter().any(|key| key.name == *name));
+    child(item, "name").and_then(Node::scalar_text).or(kind).unwrap_or_default()
 }
 
 /// Substitutes secrets for placeholders, in their source form if `as_written` is set and quoted otherwise.

@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 use crate::{
     collect::CollectBTree,
     document::{Document, PolicyKind, Route, SecretReference, Share, declared_name},
-    merge, yaml,
+    merge,
+    short_forms::Expansion,
+    yaml,
 };
 
 /// A document, prepared for comparing the destinations of its secrets with those of another version.
@@ -24,8 +26,10 @@ impl<'a> SecretDestinations<'a> {
     /// `document` must have been parsed from `text`.
     #[must_use]
     pub fn new(text: &str, document: &'a Document) -> Self {
-        let settings =
-            yaml::parse(text).ok().flatten().map_or(Value::Null, |root| merge::yaml_to_json(&root));
+        let settings = yaml::parse(text)
+            .ok()
+            .flatten()
+            .map_or(Value::Null, |root| merge::yaml_to_json(&Expansion::new(&root).root));
         let routes = settings["routes"].as_array().into_iter().flatten();
         let routes =
             routes.filter_map(|route| Some((route["name"].as_str()?.to_owned(), route.clone()))).collect();

@@ -382,7 +382,10 @@ fn endpoints_are_hosts_with_a_port() {
     for (address, expected) in [
         ("10.0.0.1", "`10.0.0.1` has no port (add a port: \"10.0.0.1:8080\")"),
         ("http://api:9000/x", "`http://api:9000/x` is a URL, not host:port (write \"api:9000\")"),
-        ("https://api", "`https://api` is a URL, not host:port (write \"api:443\")"),
+        (
+            "https://api",
+            "`https://api` is a URL, not host:port (write \"api:443\", as an endpoint of a service that has tls: {})",
+        ),
         ("api:0", "`0` is not a port (ports are numbers from 1 to 65535)"),
         ("api:", "`` is not a port (ports are numbers from 1 to 65535)"),
         (":80", "the host is missing (write \"127.0.0.1:80\")"),

@@ -150,7 +150,7 @@ fn invalid_budgets_are_rejected() {
     );
     check_policy(
         "{ rate_limit: {} }",
-        "f:1: policies.p.rate_limit: `budget` is missing (add budget: with the name of one under `budgets`)",
+        "f:1: policies.p.rate_limit: `rate` or `budget` is missing (add rate: 100, or budget: with the name of one under `budgets`)",
     );
 }
 
@@ -267,4 +267,59 @@ fn ignore_query_takes_names_and_prefixes() {
         &format!("{{ cache: {{ ignore_query: [{many}] }} }}"),
         "f:1: policies.p.cache.ignore_query: 257 parameters are more than 256 (use a prefix such as `utm_*`)",
     );
+}
+
+#[test]
+fn settings_without_effect_get_a_warning() {
+    let used = "routes: [{ name: a, service: s, policies: [p] }]";
+    for (service, policy, more, expected) in [
+        (
+            "",
+            "compress: {}",
+            "budgets: { b: { rate: 99 } }\nlisteners: { web: { address: '127.0.0.1:1', budget: b } }",
+            "",
+        ),
+        (
+            "endpoints: [{ address: 'a:1', weight: 9 }, 'b:1']",
+            "compress: {}",
+            "",
+            "the weights have no effect",
+        ),
+        ("", "error_service: { service: s, statuses: [302] }", "", "codes below 400 have no effect"),
+        (
+            "",
+            "cache: {}, response_headers: { set: { Cache-Control: private } }",
+            "",
+            "the cache has already stored",
+        ),
+        ("", "compress: {} }, q: { ip_allow: [10.0.0.1]", "", "no route or listener lists this policy"),
+        ("", "compress: {}", "budgets: { b: { rate: 1 } }", "no policy or listener uses this budget"),
+        (
+            "balance: random, endpoints: [{ address: 'a:1', weight: 9 }, 'b:1']",
+            "compress: {} }, q: { compress: {}, shared: true",
+            "",
+            "",
+        ),
+    ] {
+        let text =
+            format!("services: {{ s: {{ {service} }} }}\npolicies: {{ p: {{ {policy} }} }}\n{used}\n{more}");
+        let (document, mut warnings) = crate::check::document_and_warnings(&text).unwrap();
+        warnings.extend(crate::check::unused_entries(&text, &document));
+        assert_eq!(warnings.len(), usize::from(!expected.is_empty()), "{warnings:?}");
+        assert!(warnings.iter().all(|warning| warning.problem.contains(expected)), "{warnings:?}");
+    }
+}
+
+#[test]
+fn a_guessed_key_or_value_is_answered_with_the_right_form() {
+    for (text, expected) in [
+        ("listeners: { web: { address: '127.0.0.1:1', port: 80 } }", "the port belongs in `address`"),
+        ("services: { api: { port: 80 } }", "write endpoints: ["),
+        ("routes: [{ name: a, respond: {}, path_prefix: /a }]", "put it inside `match`"),
+        ("routes: [{ name: a, respond: {}, strip_prefix: /a }]", "put it in the list `policies`"),
+        ("policies: { p: { strip_prefix: true } }", "write the prefix itself"),
+    ] {
+        let problems = crate::check::document(text).unwrap_err();
+        assert!(problems.len() == 1 && problems[0].message().contains(expected), "{problems:?}");
+    }
 }

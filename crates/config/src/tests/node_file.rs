@@ -306,7 +306,7 @@ fn invalid_keys_and_gateway_documents_are_rejected_as_node_files() {
     );
     check_file(
         "routes: []\n",
-        "f: this is a gateway document, not a node file (name it in the node file: gateway: { file: … })",
+        "f: this is a gateway document, not a node file (run `gogate serve FILE` without --config, or name it in the node file: gateway: { file: … })",
     );
     check_file(
         "[]",

@@ -63,7 +63,8 @@ pub(super) fn may_have_canaries(content: &str) -> bool {
 impl Outline {
     /// Parses a valid document. Call it on a blocking thread, because a large document is slow to parse.
     pub fn parse(content: &str) -> Self {
-        let (entries, mut outline) = (Entries::parse(content).unwrap_or_default(), Self::default());
+        let (entries, mut outline) =
+            (Entries::parse(content).unwrap_or_default().expanded(), Self::default());
         let (has_canaries, mut services) = (may_have_canaries(content), serde_json::Map::new());
         for part in entries.parts().into_keys() {
             let own = entries.json_of(part);

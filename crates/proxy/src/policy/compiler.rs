@@ -286,7 +286,7 @@ impl RouteBuilder<'_, '_> {
 
     fn get_or_create_limiter(&mut self, name: &str) -> Option<Arc<Limiter>> {
         let budget = self.compiler.document.budgets.get(name)?;
-        Some(self.compiler.get_or_create_limiter(name, budget, &self.route.name))
+        Some(self.compiler.get_or_create_limiter(name, budget, gogate_config::written_name(&self.route.name)))
     }
 
     fn finish(mut self) -> RoutePolicies {

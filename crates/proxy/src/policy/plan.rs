@@ -40,7 +40,7 @@ struct QuotaRules {
     is_soft: bool,
 }
 
-/// Returns the names of a plan's rate, quota, token rate and token quota. They cannot be the names of budgets, which have no colon.
+/// Returns the names of a plan's rate, quota, token rate and token quota. They cannot be the names of budgets, which never have exactly one colon.
 pub(crate) fn plan_limit_names(plan: &str) -> [Arc<str>; 4] {
     ["plan", "quota", "token_rate", "token_quota"].map(|kind| format!("{kind}:{plan}").into())
 }

@@ -42,6 +42,8 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
     if !document.policies.values().flat_map(|policy| &policy.kinds).any(restricts_access) {
         return Vec::new();
     }
+    let [document] = &gogate_config::with_shared_backends([document]);
+    let document = &**document;
     let hosts: BTreeSet<&String> = document
         .routes
         .iter()

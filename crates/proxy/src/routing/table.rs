@@ -321,6 +321,14 @@ impl RoutingTable {
         self.upstream(service).is_some_and(|upstream| upstream.service.allow_loopback)
     }
 
+    /// Returns whether the service's balancer treats all endpoints alike, whatever their weights.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignores_weights(&self, service: &str) -> bool {
+        self.upstream(service)
+            .is_some_and(|upstream| upstream.service.balance == gogate_config::document::Balance::RoundRobin)
+    }
+
     /// Returns the version of the gateway document, or 0 if no document has been activated yet.
     #[must_use]
     pub fn version(&self) -> u64 {

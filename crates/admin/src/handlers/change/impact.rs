@@ -48,7 +48,7 @@ pub(super) async fn preview(call: Invocation<'_>, new: &NewText) -> Option<api::
         let [before, after] = excerpts
             .map_or_else(|| [current.text.render(), text.render()], |excerpts| excerpts.map(Arc::from));
         let parse = |text: &str| check::stored_document(text).ok().map(|(document, _)| document);
-        let team = team.map(|team| (team, Entries::parse(&before).unwrap_or_default()));
+        let team = team.map(|team| (team, Entries::parse(&before).unwrap_or_default().expanded()));
         // Ownership is taken from the current document, so that a team cannot see the paths of other requests
         // by proposing a route for them.
         let shows_example = |route: Option<&str>| {

@@ -1,7 +1,7 @@
 //! A summary of the listeners, hosts, services and policies that the gateway document defines outside its
 //! `docker` part. They restrict which routes container labels may create.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use gogate_config::{
     Problem, check,
@@ -113,7 +113,11 @@ impl OtherDocumentParts {
             own.reserved.extend(policy.kinds.iter().filter_map(PolicyKind::consulted_service).cloned());
         }
         let written = json["routes"].as_array().into_iter().flatten();
-        for (route, written) in document.routes.iter().zip(written) {
+        let written: HashMap<_, _> =
+            written.filter_map(|route| Some((route["name"].as_str()?, route))).collect();
+        for route in &document.routes {
+            let written =
+                written.get(gogate_config::written_name(&route.name)).copied().unwrap_or(&Value::Null);
             if is_generated(&route.name, written) {
                 own.generated_routes.insert(route.name.clone());
             } else {

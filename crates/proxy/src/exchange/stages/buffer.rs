@@ -34,14 +34,15 @@ impl<'a> Stage<'a> for Buffer<'a> {
             return None;
         }
         let is_fastcgi = upstream.plan.transport.fastcgi.is_some();
-        // FastCGI cannot transfer a body without a length.
-        let streams_larger = !is_fastcgi && request.policies.is_some_and(|own| own.streams_larger_bodies);
+        // FastCGI cannot transfer a body without a length, so a larger body is buffered as if the route had no policy.
+        let policies = request.policies.filter(|own| !(is_fastcgi && own.streams_larger_bodies));
+        let streams_larger = policies.is_some_and(|own| own.streams_larger_bodies);
         if streams_larger && exchange.context.is_grpc {
             return None;
         }
         let for_fastcgi = || is_fastcgi.then_some(request.body_bytes_max.unwrap_or(FASTCGI_BODY_BYTES_MAX));
         let bytes_max =
-            request.policies.and_then(|policies| policies.buffered_body_bytes_max()).or_else(for_fastcgi)?;
+            policies.and_then(|policies| policies.buffered_body_bytes_max()).or_else(for_fastcgi)?;
         Some(Self { bytes_max, streams_larger, upstream })
     }
 

@@ -174,7 +174,8 @@ impl CompiledRoute {
 impl RouteCompiler<'_> {
     pub(crate) fn compile(&mut self, route: &Route, previous: Option<&CompiledRoute>) -> CompiledRoute {
         gogate_config::interruption::checkpoint(size_of::<Route>() + size_of::<CompiledRoute>());
-        let name: Arc<str> = route.name.as_str().into();
+        // The copies of a route for its listed hosts count as that one route in metrics, logs and watches.
+        let name: Arc<str> = gogate_config::written_name(&route.name).into();
         let previous_split = previous.and_then(|previous| match &previous.action {
             Action::Split(split) => Some(&split.round_robin),
             Action::Send(_)
@@ -225,7 +226,7 @@ impl RouteCompiler<'_> {
                 Mirror { round_robin, upstream, credentials: mirror.credentials }
             });
         CompiledRoute {
-            name,
+            name: if *name == route.name { name } else { route.name.as_str().into() },
             action,
             mirrors: mirrors.collect(),
             counted: self.allocated[0],

@@ -78,7 +78,7 @@ impl ModelRoute {
             ModelTarget {
                 service: services[&*names.service],
                 names,
-                context_fallback: target.context_fallback,
+                context_fallback: models.has_context_fallback(name, target),
                 pause,
             }
         };

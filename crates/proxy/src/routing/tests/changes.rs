@@ -56,6 +56,7 @@ struct Node {
 struct Generator<'a> {
     rng: &'a mut StdRng,
     part: &'a str,
+    has_short_forms: bool,
 }
 
 impl Generator<'_> {
@@ -137,6 +138,15 @@ impl Generator<'_> {
         route["match"] = self.with_some(conditions, 4, &keys);
         if self.rng.random_bool(0.5) {
             route["policies"] = json!([self.reference("policies", "login")]);
+        }
+        match self.rng.random_range(0..9) {
+            _ if !self.has_short_forms => {}
+            0 => route["match"]["host"] = json!([own_host, self.pick(&HOSTS[..6])]),
+            1 => route["policies"] = json!([self.entry("policies"), { "rate_limit": { "rate": 100 } }]),
+            2 if route["service"].is_string() => {
+                route["service"] = self.entry("services")["endpoints"][0].take();
+            }
+            _ => {}
         }
         route
     }
@@ -262,8 +272,11 @@ fn describe(table: &RoutingTable) -> BTreeSet<String> {
 }
 
 fn without_suggestions(problems: Vec<Problem>, has_lines: bool) -> BTreeSet<(usize, String, String)> {
-    // If a wildcard covers the hosts of several parts, the message may name any of them.
-    let without_owner = |text: &str| text.split(" name a host of the part ").next().unwrap().to_owned();
+    // If a wildcard covers the hosts of several parts, the message may name any of them. So it may if several parts have one address.
+    let without_owner = |text: &str| {
+        let text = text.split(" name a host of the part ").next().unwrap();
+        text.split(", which is the service ").next().unwrap().to_owned()
+    };
     problems
         .into_iter()
         .map(|own| (if has_lines { own.line } else { 0 }, own.path, without_owner(&own.problem)))
@@ -292,10 +305,10 @@ impl Node {
 }
 
 /// Makes one random change, and returns the kind of its outcome.
-fn change_a_part(node: &mut Node, rng: &mut StdRng) -> &'static str {
+fn change_a_part(node: &mut Node, rng: &mut StdRng, has_short_forms: bool) -> &'static str {
     let part = *PARTS.choose(rng).unwrap();
     let current = to_json(&text_of_part(&node.text, part).unwrap());
-    let patch = Generator { rng, part }.patch(&current);
+    let patch = Generator { rng, part, has_short_forms }.patch(&current);
     let patched = patch.apply_to_part(&node.text, part).unwrap();
     let text = if rng.random() { to_yaml(&to_json(&patched)) } else { patched };
     let (is_patch, is_limited) = (rng.random(), rng.random_ratio(1, 4));
@@ -348,7 +361,7 @@ fn random_changes_have_the_same_problems_and_routes_as_the_whole_document() {
         let base = if seed % 2 == 0 { BASE.to_owned() } else { format!("{:#}\n", to_json(BASE)) };
         let (mut node, mut rng) = (Node::new(base, &RoutingTable::default()), StdRng::seed_from_u64(seed));
         for _ in 0..CHANGES_PER_SEQUENCE {
-            *outcomes.entry(change_a_part(&mut node, &mut rng)).or_default() += 1;
+            *outcomes.entry(change_a_part(&mut node, &mut rng, false)).or_default() += 1;
         }
     }
     let count = |outcome| outcomes.get(outcome).copied().unwrap_or_default();
@@ -357,6 +370,21 @@ fn random_changes_have_the_same_problems_and_routes_as_the_whole_document() {
         count("applied").min(count("refused")) > (10 * SEQUENCES).max(3 * count("declined")),
         "{outcomes:?}"
     );
+}
+
+#[test]
+fn changes_beside_short_forms_have_the_same_problems_and_routes_as_the_whole_document() {
+    let mut applied_beside = 0;
+    for seed in 0..SEQUENCES {
+        let (mut node, mut rng) =
+            (Node::new(BASE.to_owned(), &RoutingTable::default()), StdRng::seed_from_u64(seed));
+        for _ in 0..CHANGES_PER_SEQUENCE {
+            let has_generated = node.table.routing.service_names().any(|name| name.contains(':'));
+            applied_beside +=
+                usize::from(change_a_part(&mut node, &mut rng, true) == "applied" && has_generated);
+        }
+    }
+    assert!(applied_beside > 20, "{applied_beside}");
 }
 
 /// Any edit of the text must either be declined, or have the same result as parsing the edited text.
