@@ -416,17 +416,22 @@ impl CliError {
     }
 }
 
+const WRONG_PORT_ADVICE: &str = "this does not look like gogate's admin API: --admin and GOGATE_ADMIN take a node's `admin.listen`, by default port 7070, not a port for traffic";
+
 impl From<client::Error> for CliError {
     fn from(error: client::Error) -> Self {
         match error {
             client::Error::Address(message) => Self::Usage(message),
             client::Error::Refused { kind, detail, .. } if kind == "not-yet" => Self::NotYet(detail),
+            client::Error::Refused { status, detail, .. } if detail.is_empty() => {
+                Self::Failed(format!("the server responded with {status}\n{WRONG_PORT_ADVICE}"))
+            }
             client::Error::Refused { detail, .. } => Self::Failed(detail),
             client::Error::Unknown(message) => Self::Unknown(message),
             client::Error::Unreachable(message) => Self::Failed(format!(
                 "{message}\nstart one with `gogate dev` or `gogate serve`, or name the nodes with --admin, GOGATE_ADMIN or --context"
             )),
-            client::Error::InvalidResponse(_) => Self::Failed(error.to_string()),
+            client::Error::InvalidResponse(_) => Self::Failed(format!("{error}\n{WRONG_PORT_ADVICE}")),
         }
     }
 }

@@ -22,6 +22,7 @@ mod registration;
 mod tls;
 mod transfer;
 mod watch;
+mod wrong_port;
 
 use std::{
     collections::{BTreeMap, hash_map::RandomState},
@@ -447,13 +448,13 @@ impl Client {
                 (self.on_warning)(&String::from_utf8_lossy(warning.as_bytes()));
             }
             let body = connection.drive_until(Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
-            Ok::<_, String>(Reply {
-                status: head.status,
-                body: body.map_err(|error| error.to_string())?.to_bytes(),
-            })
+            let reply =
+                Reply { status: head.status, body: body.map_err(|error| error.to_string())?.to_bytes() };
+            Ok::<_, String>((!wrong_port::is_from_other_server(call, &head.headers, &reply)).then_some(reply))
         };
         match tokio::time::timeout(self.response_timeout, response).await {
-            Ok(Ok(reply)) => AttemptOutcome::Responded(reply),
+            Ok(Ok(Some(reply))) => AttemptOutcome::Responded(reply),
+            Ok(Ok(None)) => AttemptOutcome::NotSent(wrong_port::MESSAGE.into()),
             // hyper reports this error when a TLS port or a peer port responds to a plaintext request.
             Ok(Err(error)) if self.tls.is_none() && error.contains("invalid HTTP version") => {
                 AttemptOutcome::NotSent(

@@ -8,6 +8,7 @@ use gogate_api as api;
 use gogate_config::{
     document::{Action, Document, FileSource, Route, declared_name},
     problem::nearest,
+    written_name,
 };
 use serde_json::{Map, Value, json};
 
@@ -101,6 +102,27 @@ impl RedactedDocument {
         }
         report
     }
+}
+
+/// Warns about each route that has the address of a registered instance as its `service`. The protections of that instance's service
+/// do not extend to such a route.
+pub(super) async fn registered_address_warnings(client: &Client, document: &Document) -> Vec<String> {
+    let short = document.services.iter().filter(|(name, _)| written_name(name) != *name);
+    let routes: BTreeMap<_, _> = short
+        .filter_map(|(name, own)| Some((own.endpoints.first()?.address.as_str(), written_name(name))))
+        .collect();
+    if routes.is_empty() {
+        return Vec::new();
+    }
+    let instances =
+        get::<Vec<api::Instance<'_>>>(client, "/v1/services?stale=true").await.unwrap_or_default();
+    let warning = |api::Instance { name, address, .. }: &api::Instance<'_>| {
+        let route = routes.get(&**address)?;
+        Some(format!(
+            "route `{route}`: {address} is an instance of `{name}`, whose identity headers this route does not reserve; write service: {name}"
+        ))
+    };
+    instances.iter().filter_map(warning).collect()
 }
 
 /// Returns a warning for each routed service that has no endpoint. If instances are registered under a

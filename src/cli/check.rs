@@ -159,9 +159,10 @@ fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
     match gogate_config::kind(text) {
         Kind::Document => {
             let (document, mut warnings) = gogate_config::check::document_and_warnings(text)?;
-            warnings.extend(find_auth_bypasses(&document));
             let (problems, more) = certificate_files::validate(&document);
-            warnings.extend(more);
+            let more = find_auth_bypasses(&document).into_iter().chain(more).collect();
+            warnings.extend(gogate_config::check::with_written_paths(text, more));
+            warnings.extend(gogate_config::check::unused_entries(text, &document));
             warnings.extend(truncation(text));
             warnings.extend(document_file::short_secret_file_warnings(&document));
             warnings.extend(unreadable_file_warnings(text));

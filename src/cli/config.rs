@@ -59,6 +59,9 @@ pub(super) enum Config {
     Apply {
         /// YAML or JSON; `-` reads the standard input
         file: PathBuf,
+        /// Has no effect, and lets `apply -f FILE` work as in kubectl
+        #[arg(short = 'f', long = "file", hide = true)]
+        names_file: bool,
         /// Validate the document on every node without applying it
         #[arg(long)]
         dry_run: bool,
@@ -188,7 +191,7 @@ impl Config {
                 let reply = client.call(&get_document_call(part.as_deref(), version, secrets, stale)).await?;
                 document_file::print_as(output, &String::from_utf8_lossy(&reply.body))
             }
-            Self::Apply { file, dry_run, if_version, part, options } => {
+            Self::Apply { file, dry_run, if_version, part, options, names_file: _ } => {
                 let scope = part.as_deref().map_or(ApplyScope::ByFile, ApplyScope::Part);
                 apply(client, output, (file, options), scope, dry_run, if_version).await
             }
@@ -412,10 +415,12 @@ async fn apply(
     };
     truncation(&content).into_iter().for_each(warn);
     if let Ok((document, mut warnings)) = gogate_config::check::document_and_warnings(&content) {
-        warnings.extend(find_auth_bypasses(&document));
+        warnings.extend(gogate_config::check::with_written_paths(&content, find_auth_bypasses(&document)));
+        warnings.extend(gogate_config::check::unused_entries(&content, &document));
         warnings.extend(document_file::short_secret_file_warnings(&document));
         warnings.into_iter().for_each(warn);
         let mut missing = change::missing_endpoint_warnings(client, before.as_ref(), &document).await;
+        missing.extend(change::registered_address_warnings(client, &document).await);
         missing.extend(change::missing_site_warnings(client, &document).await);
         for warning in missing {
             eprintln!("{name}: warning: {}", printable(&warning));

@@ -28,6 +28,7 @@ use super::{
     connection::CONTEXT_VARIABLE,
     context_file::DIRECTORY_VARIABLES,
     fetch,
+    output::shell_word,
     stop::StopSignal,
 };
 
@@ -157,10 +158,7 @@ impl Dev {
         }
         print_line(&format!("starting {} nodes; data and logs in {}", nodes.len(), dir.display()));
         for node in &nodes {
-            let file = node.file.display().to_string();
-            // Share ports, because a listener that the user adds later has the same address on every node.
-            let args = ["serve".into(), "--config".into(), file, "--share-ports".into()];
-            processes.start(&node.name, &args, dir, environment, true)?;
+            processes.start(&node.name, &node.arguments(), dir, environment, true)?;
         }
         let admin: Vec<String> = nodes.iter().map(|node| format!("http://{}", node.admin)).collect();
         let admin = admin.join(",");
@@ -309,7 +307,8 @@ fn exit_message(running: &ChildProcess, status: Option<ExitStatus>, nodes: &[Nod
     match nodes.iter().find(|node| node.name == *name) {
         None => format!("{name} (pid {pid}) {how}"),
         Some(node) => {
-            let back = format!("{} serve --config {}", executable_path(), node.file.display());
+            let back =
+                format!("{} {}", executable_path(), node.arguments().map(|word| shell_word(&word)).join(" "));
             format!("{name} (pid {pid}) {how}; the others keep running. To restart it: {back}")
         }
     }
@@ -317,7 +316,7 @@ fn exit_message(running: &ChildProcess, status: Option<ExitStatus>, nodes: &[Nod
 
 /// Returns the path of this executable, for use in suggested shell commands.
 fn executable_path() -> String {
-    std::env::current_exe().map_or_else(|_| "gogate".into(), |path| path.display().to_string())
+    std::env::current_exe().map_or_else(|_| "gogate".into(), |path| shell_word(&path.to_string_lossy()))
 }
 
 /// Builds the startup guide, with the node addresses and five example commands.
@@ -377,6 +376,11 @@ fn startup_guide(
 }
 
 impl Node {
+    fn arguments(&self) -> [String; 4] {
+        // Share ports, because a listener that the user adds later has the same address on every node.
+        ["serve", "--config", &self.file.to_string_lossy(), "--share-ports"].map(String::from)
+    }
+
     fn read(file: PathBuf, name: String) -> Result<Self, CliError> {
         let config = node_file::load(Some(&file), [], &[], false).map_err(|problems| {
             let lines: Vec<String> =

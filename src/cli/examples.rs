@@ -5,7 +5,14 @@ use clap::Command;
 /// The examples of each command, by its path. A group without an entry shows examples of its first commands.
 const EXAMPLES: &[(&str, &[&str])] = &[
     ("", &["gogate dev", "gogate config apply gateway.yaml", "gogate --context production cluster status"]),
-    ("serve", &["gogate serve --config node.yaml", "gogate serve --set node.data_dir=/var/lib/gogate"]),
+    (
+        "serve",
+        &[
+            "gogate serve gateway.yaml",
+            "gogate serve --config node.yaml",
+            "gogate serve --set node.data_dir=/var/lib/gogate",
+        ],
+    ),
     ("dev", &["gogate dev --nodes 1 --dir playground"]),
     ("proxy", &["gogate proxy --from shop.example.com --to :3000"]),
     ("check", &["gogate check gateway.yaml", "gogate check shop.yaml --part shop --with platform.yaml"]),

@@ -14,7 +14,7 @@ use super::{
 #[command(override_usage = "gogate explain [OPTIONS] [METHOD] URL")]
 pub(super) struct Explain {
     /// Request URL, optionally preceded by a method other than GET: `http://api.example.com/v1`,
-    /// `POST http://api.example.com/v1`
+    /// `POST http://api.example.com/v1`. A path alone is a request to localhost
     #[arg(value_name = "REQUEST", num_args = 1..=2, required = true)]
     request: Vec<String>,
     /// A header of the request, as in -H 'X-Beta: 1'; `Host` replaces the URL's host
@@ -35,9 +35,9 @@ impl Explain {
         match &self.request[..] {
             [method, url] => {
                 add("method", &method.to_uppercase());
-                add("url", url);
+                add("url", &complete_url(url));
             }
-            request => request.iter().for_each(|url| add("url", url)),
+            request => request.iter().for_each(|url| add("url", &complete_url(url))),
         }
         self.headers.iter().for_each(|header| add("header", header));
         self.listener.iter().for_each(|listener| add("listener", listener));
@@ -52,6 +52,15 @@ impl Explain {
         print("\n")?;
         show(output, &value, || rejected_routes_table(rejected))
     }
+}
+
+/// Turns a path such as `/hello` into a URL.
+fn complete_url(written: &str) -> String {
+    if !written.starts_with('/') {
+        return written.to_owned();
+    }
+    eprintln!("note: assuming the host localhost; write a whole URL for another host");
+    format!("http://localhost{written}")
 }
 
 /// Builds a table of the processing steps that the request would reach.

@@ -199,6 +199,11 @@ fn write_yaml(text: &mut String, value: &Value, depth: usize, after_dash: bool) 
     }
 }
 
+/// Quotes an argument of a suggested command, so that a path with spaces can be pasted into a shell.
+pub(super) fn shell_word(text: &str) -> String {
+    shlex::try_quote(text).map_or_else(|_| text.to_owned(), std::borrow::Cow::into_owned)
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;

@@ -23,7 +23,7 @@ use super::{CliError, Environment, output, serve};
 #[derive(Args)]
 pub(super) struct Proxy {
     /// Domain to serve; can be repeated. `localhost` gets a certificate from gogate's internal CA, whose root
-    /// `gogate certificate root` prints
+    /// `gogate certificate root` prints. `:PORT` serves all hosts with plain HTTP instead
     #[arg(long, required = true, value_name = "DOMAIN")]
     from: Vec<String>,
     /// Upstream address: HOST:PORT, :PORT, or a URL without a path; can be repeated
@@ -61,7 +61,12 @@ impl Proxy {
         self.from.dedup();
         let document = self.generate_document()?;
         let mut config = serve::load(None, environment, &self.set, false)?;
-        for (flag, address) in [("--http", self.http), ("--https", self.https)] {
+        let plain = self.plain_address();
+        let ports = plain.map_or_else(
+            || vec![("--http", self.http), ("--https", self.https)],
+            |own| vec![("--from", own)],
+        );
+        for (flag, address) in ports {
             // Fail early if a port cannot be bound, because the node would keep running without listeners.
             TcpListener::bind(address).map_err(|error| {
                 let remedy = match error.kind() {
@@ -80,21 +85,24 @@ impl Proxy {
             })?;
         let port = if self.https.port() == 443 { String::new() } else { format!(":{}", self.https.port()) };
         for domain in &self.from {
+            let url = if plain.is_some() {
+                format!("http://localhost{domain}")
+            } else {
+                format!("https://{domain}{port}")
+            };
             if let Some(root) = &self.files {
-                eprintln!("https://{domain}{port} -> {root}");
+                eprintln!("{url} -> {root}");
             }
             if !self.to.is_empty() {
-                eprintln!(
-                    "https://{domain}{port}{} -> {}",
-                    self.upstream_prefix().unwrap_or_default(),
-                    self.to.join(", ")
-                );
+                eprintln!("{url}{} -> {}", self.upstream_prefix().unwrap_or_default(), self.to.join(", "));
             }
         }
-        eprintln!(
-            "certificates are kept in {}; `gogate certificate list` shows them",
-            config.data_dir.display()
-        );
+        if plain.is_none() {
+            eprintln!(
+                "certificates are kept in {}; `gogate certificate list` shows them",
+                config.data_dir.display()
+            );
+        }
         eprintln!(
             "a start with other flags replaces the gateway document, also one that you have applied, unless that would remove a protection"
         );
@@ -111,6 +119,12 @@ impl Proxy {
         serve::run(config, false, None)
     }
 
+    /// Returns the address for plain HTTP, if `--from` is only a port.
+    fn plain_address(&self) -> Option<SocketAddr> {
+        let [only] = &self.from[..] else { return None };
+        listen_address(only.strip_prefix(':')?).ok()
+    }
+
     /// Returns the path prefix of the requests that the upstream receives, or `None` if it receives all.
     fn upstream_prefix(&self) -> Option<&'static str> {
         self.files.is_some().then_some("/api")
@@ -119,7 +133,8 @@ impl Proxy {
     fn generate_routes(&self) -> Vec<Value> {
         let mut routes = Vec::new();
         for (number, host) in (1..).zip(&self.from) {
-            let mut conditions = json!({ "host": host });
+            let mut conditions =
+                if self.plain_address().is_some() { json!({}) } else { json!({ "host": host }) };
             if let Some(root) = &self.files {
                 let files = json!({ "root": root, "fallback": "/index.html" });
                 routes
@@ -140,8 +155,11 @@ impl Proxy {
     fn generate_document(&self) -> Result<String, CliError> {
         let has_port =
             |domain: &&String| domain.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        if let Some(domain) = self.from.iter().find(has_port) {
-            return Err(CliError::Usage(format!("--from: `{domain}` has a port: set the port with --https")));
+        let plain = self.plain_address();
+        if let Some(domain) = self.from.iter().find(has_port).filter(|_| plain.is_none()) {
+            return Err(CliError::Usage(format!(
+                "--from: `{domain}` has a port: set the port with --https, or write only :PORT for plain HTTP"
+            )));
         }
         let mut acme = json!({ "email": self.email, "directory": self.directory, "ca_file": self.ca_file.as_ref().map(|file| file.to_string_lossy()) });
         if let Value::Object(keys) = &mut acme {
@@ -158,11 +176,12 @@ impl Proxy {
             (false, _) => {}
         }
         let services = if self.to.is_empty() { json!({}) } else { json!({ "to": service }) };
+        let mut listeners = json!({ "http": { "address": plain.unwrap_or(self.http).to_string() } });
+        if plain.is_none() {
+            listeners["https"] = json!({ "address": self.https.to_string(), "tls": { "acme": acme } });
+        }
         let text = output::yaml(&json!({
-            "listeners": {
-                "http": { "address": self.http.to_string() },
-                "https": { "address": self.https.to_string(), "tls": { "acme": acme } },
-            },
+            "listeners": listeners,
             "services": services,
             "routes": self.generate_routes(),
         }));
@@ -180,7 +199,7 @@ impl Proxy {
             };
             CliError::Usage(problems.iter().map(line).collect::<Vec<_>>().join("\n"))
         })?;
-        if document.certificates.len() < self.from.len() {
+        if plain.is_none() && document.certificates.len() < self.from.len() {
             return Err(CliError::Usage(
                 "--from: certificates are ordered for names, not for addresses or wildcards: try localhost"
                     .into(),

@@ -66,6 +66,12 @@ async fn print_routes(client: &Client, output: Format, name: Option<String>) -> 
     };
     let route = &json["routes"][index];
     show(output, route, || details(route))?;
+    let copies =
+        routes.iter().filter(|own| own.name != name && gogate_config::written_name(&own.name) == name);
+    let hosts: Vec<_> = copies.filter_map(|own| own.host.as_deref()).collect();
+    if !hosts.is_empty() {
+        eprintln!("note: the route also lists {}", printable(&join_names(&hosts)));
+    }
     point_to_canaries(client, output, Some(&name)).await;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use gogate_config::{node::NodeConfig, node_file};
+use gogate_config::{Kind, node::NodeConfig, node_file};
 use gogate_http::takeover::Binary;
 
 use super::{CliError, Environment};
@@ -11,6 +11,8 @@ use crate::node;
 
 #[derive(Args)]
 pub(super) struct Serve {
+    /// Gateway document that the node applies and watches, as with the key `gateway.file`; or a node file
+    file: Option<PathBuf>,
     /// Node file; without it, a single node that listens on loopback only [env: GOGATE_CONFIG]
     #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -32,15 +34,32 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) fn run(self, environment: Environment) -> Result<(), CliError> {
+    pub(super) fn run(mut self, environment: Environment) -> Result<(), CliError> {
         if let Some(parent) = self.die_with {
             die_with(parent)?;
+        }
+        if let Some(file) = self.file.take() {
+            self.adopt(file)?;
         }
         let binary = Binary::own(environment.contains_key("NOTIFY_SOCKET"));
         let config = self.config.or_else(|| environment.get("GOGATE_CONFIG").map(PathBuf::from));
         let mut config = load(config.as_deref(), environment, &self.set, self.insecure)?;
         config.shares_ports = self.share_ports;
         run(config, self.take_over, binary)
+    }
+
+    /// Turns the positional argument into the options that fit the type of the file.
+    fn adopt(&mut self, file: PathBuf) -> Result<(), CliError> {
+        let name = file.display().to_string();
+        let text = gogate_config::read(&file).map_err(|problem| CliError::Failed(problem.in_file(&name)))?;
+        if gogate_config::kind(&text) == Kind::Document {
+            self.set.splice(..0, [format!("gateway.file={name}"), "gateway.watch=true".into()]);
+        } else if self.config.replace(file).is_some() {
+            return Err(CliError::Usage(format!(
+                "`{name}` is not a gateway document, and --config already names a node file"
+            )));
+        }
+        Ok(())
     }
 }
 

@@ -2,10 +2,7 @@
 
 mod wait;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::{Args, Subcommand};
 use gogate_api as api;
@@ -174,7 +171,7 @@ impl Service {
                 let backends = backends_for_table(client, output).await;
                 show(output, &value, || instances_table(rows, &failing_endpoints(&backends)))?;
                 if is_complete {
-                    point_to_other_endpoints(&backends, &instances, service.as_deref());
+                    point_to_other_endpoints(&backends, service.as_deref());
                 }
                 if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
                     eprintln!("more may follow: add --after {}", last.id);
@@ -414,16 +411,10 @@ async fn backends_for_table(client: &Client, output: Format) -> Vec<api::Service
     backends.services
 }
 
-/// Names the services that have endpoints other than `instances`, because the list would suggest that they have none.
-fn point_to_other_endpoints(backends: &[api::Service], instances: &[api::Instance<'_>], only: Option<&str>) {
-    let registered: BTreeSet<(&str, &str)> =
-        instances.iter().map(|own| (&*own.name, &*own.address)).collect();
-    let has_others = |service: &&api::Service| {
-        service
-            .endpoints
-            .iter()
-            .any(|endpoint| !registered.contains(&(service.name.as_str(), endpoint.address.as_str())))
-    };
+/// Names the services that have fixed or discovered endpoints, because the list would suggest that they have none.
+fn point_to_other_endpoints(backends: &[api::Service], only: Option<&str>) {
+    let has_others =
+        |service: &&api::Service| service.endpoints.iter().any(|endpoint| endpoint.source != "registered");
     let services = backends.iter().filter(|service| only.is_none_or(|name| name == service.name));
     let names: Vec<&str> = services.filter(has_others).map(|service| service.name.as_str()).collect();
     if !names.is_empty() {

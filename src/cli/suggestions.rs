@@ -16,6 +16,26 @@ const MISSING_VERBS: [(&str, &[&str], &str); 2] = [
     ),
 ];
 
+/// A group, a verb that other groups have, and this group's verb for the same action.
+const OWN_VERBS: [(&str, &str, &str); 4] = [
+    ("service", "add", "register"),
+    ("service", "remove", "deregister"),
+    ("route", "add", "create"),
+    ("route", "remove", "delete"),
+];
+
+/// The sections of the gateway document that have no commands, each with the commands that show them.
+const SECTIONS_WITHOUT_COMMANDS: [(&[&str], &str); 2] = [
+    (
+        &["policy", "policies"],
+        "`gogate route list` shows the policies of each route, and `gogate config get` their settings",
+    ),
+    (
+        &["listener", "listeners"],
+        "`gogate config get` shows the listeners, and `gogate explain URL` the one that receives a request",
+    ),
+];
+
 /// Adds advice to `error` if it is about an unknown subcommand or option of `gogate`.
 pub(super) fn add_to(error: &mut clap::Error, gogate: &clap::Command) {
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
@@ -32,12 +52,16 @@ pub(super) fn add_to(error: &mut clap::Error, gogate: &clap::Command) {
     let missing = MISSING_VERBS
         .iter()
         .find(|(group, verbs, _)| verbs.contains(&word.as_str()) && usage.contains(&format!(" {group} ")));
-    if let Some((_, _, explanation)) = missing {
+    let section = SECTIONS_WITHOUT_COMMANDS.iter().find(|(words, _)| words.contains(&word.as_str()));
+    if let Some(explanation) = missing.map(|own| own.2).or(section.map(|own| own.1)) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![explanation.into()]));
         return;
     }
-    let commands = commands_for(word, gogate);
+    // A verb of another group is less likely than this group's own word for it.
+    let own = OWN_VERBS.iter().find(|(group, verb, _)| verb == word && usage.contains(&format!(" {group} ")));
+    let commands =
+        own.map_or_else(|| commands_for(word, gogate), |(group, _, verb)| vec![format!("{group} {verb}")]);
     if !commands.is_empty() {
         error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(commands));
     }

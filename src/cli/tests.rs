@@ -77,3 +77,73 @@ fn man_renders_known_commands_and_rejects_unknown_commands() {
     assert!(apply.contains("if\\-version") && apply.contains("Add the shop"), "{apply}");
     assert!(matches!(man_page(&["config", "nothing"]), Err(CliError::Usage(_))));
 }
+
+/// Returns the text of every file below `directory` that has one of the `extensions`.
+fn read_files(directory: &std::path::Path, extensions: &[&str]) -> Vec<String> {
+    let mut texts = Vec::new();
+    for path in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() && !path.ends_with("tests") {
+            texts.extend(read_files(&path, extensions));
+        } else if !path.ends_with("tests.rs")
+            && path.extension().is_some_and(|own| extensions.iter().any(|wanted| own == *wanted))
+        {
+            texts.push(std::fs::read_to_string(&path).unwrap());
+        }
+    }
+    texts
+}
+
+#[test]
+fn every_command_that_a_message_or_the_manual_suggests_exists_with_its_options() {
+    use clap::error::ErrorKind;
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+    let texts = ["src", "crates", "client/src", "cluster/src", "docs"]
+        .map(|name| read_files(&root.join(name), &["rs", "js", "md"]));
+    let suggestion = regex::Regex::new(r#"`gogate ([a-z-][^`|>]*)|(?:\{gogate\}|: gogate) ((?:config|cluster|service|certificate|sample|--admin) [^|>;&"'\\]*)"#).unwrap();
+    let placeholder = regex::Regex::new(r"\$?\{[^}]*\}|\.\.\.|…").unwrap();
+    let mut commands = std::collections::BTreeSet::new();
+    for line in texts
+        .iter()
+        .flatten()
+        .flat_map(|text| text.lines())
+        .filter(|line| !line.trim_start().starts_with("//"))
+    {
+        let found = suggestion.captures_iter(line).filter_map(|found| found.get(1).or(found.get(2)));
+        commands.extend(
+            found.map(|own| placeholder.replace_all(own.as_str().trim_end_matches('\\'), "1").into_owned()),
+        );
+    }
+    // A synopsis ends at its first optional argument, and a variable verb cannot be checked.
+    let commands: Vec<_> = commands
+        .iter()
+        .filter_map(|own| own.split(['[', ',']).next())
+        .map(|own| own.trim_end_matches(" 1"))
+        .collect();
+    let mut definition = definition();
+    // A message may name a command without its arguments, but never a command or an option that does not exist.
+    let is_unknown = |command: &&str| {
+        let words = ["gogate".to_owned()].into_iter().chain(shlex::split(command).unwrap_or_default());
+        let kind = definition.try_get_matches_from_mut(words).err().map(|error| error.kind());
+        matches!(kind, Some(ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument))
+    };
+    assert!(commands.len() > 150, "only {} commands were found", commands.len());
+    assert_eq!(commands.into_iter().filter(is_unknown).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn natural_guesses_parse_or_name_the_right_command() {
+    let parse =
+        |line: &str| parse(line.split(' ').map(OsString::from)).map(drop).map_err(|error| error.to_string());
+    for line in
+        ["gogate serve gateway.yaml", "gogate config apply -f gateway.yaml", "gogate config apply --file -"]
+    {
+        assert_eq!(parse(line), Ok(()), "{line}");
+    }
+    for (line, advice) in [
+        ("gogate apply -f gateway.yaml", "config apply"),
+        ("gogate policy list", "`gogate route list`"),
+        ("gogate listener list", "`gogate config get`"),
+    ] {
+        assert!(parse(line).unwrap_err().contains(advice), "{line}");
+    }
+}

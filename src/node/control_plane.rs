@@ -189,6 +189,16 @@ impl ControlPlane {
             components.start(name, task);
         }
         info!(id = cluster.node_id(), "cluster member started");
+        // A member of a larger cluster may still receive its document from the others.
+        if config.cluster.is_none()
+            && config.gateway_file.is_none()
+            && cluster.read(|state| state.documents().current_version()) == 0
+        {
+            tracing::warn!(
+                "there is no gateway document yet, so this node has no listener for traffic; run `gogate config apply FILE`, or start \
+                 the node with `gogate serve FILE`"
+            );
+        }
         let context = Context {
             cluster_name,
             node: config.name,

@@ -1,6 +1,7 @@
 //! Tests the CLI's output and exit codes, and the `gogate dev` cluster.
 
 mod contexts;
+mod first_hour;
 mod formats;
 mod resources;
 mod shell;
@@ -162,7 +163,8 @@ fn dev_cluster_starts_serves_and_stops() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Program::start(gogate().args(["dev", "--dir"]).arg(dir.path()).stdout(Stdio::piped()));
     let mut banner = Vec::new();
-    for line in BufReader::new(dev.stdout()).lines() {
+    let mut lines = BufReader::new(dev.stdout()).lines();
+    for line in &mut lines {
         let line = line.unwrap();
         let done = line.contains("Ctrl-C stops all");
         banner.push(line);
@@ -194,6 +196,17 @@ fn dev_cluster_starts_serves_and_stops() {
     let (status, output) = json(admins[0], "PUT", "/v1/config?timeout=20s", &next);
     assert_eq!(status, 200, "a new port is one for all nodes: {output}");
     assert_eq!(get(shared, "/").unwrap().status, 204);
+    let pid = banner.lines().find_map(|line| line.strip_prefix("n2 ")?.split_whitespace().next()).unwrap();
+    assert!(Command::new("kill").args(["-9", pid]).status().unwrap().success());
+    let restart =
+        lines.find_map(|line| Some(line.unwrap().split_once("To restart it: ")?.1.to_owned())).unwrap();
+    let mut restarted =
+        Program::start(Command::new("sh").args(["-c", &format!("exec {restart}")]).stderr(Stdio::null()));
+    eventually(Duration::from_secs(60), "the restarted node opens the shared port", || {
+        let ready = get(admins[1], "/readyz").map_err(|error| error.to_string())?;
+        (ready.status == 200).then_some(()).ok_or_else(|| ready.text())
+    });
+    assert!(restarted.terminate().success());
     send_log_rotation_signals(&dev);
     let (code, _, second) = run(gogate().args(["dev", "--dir"]).arg(dir.path()));
     assert_eq!(code, Some(1));

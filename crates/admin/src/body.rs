@@ -146,6 +146,9 @@ pub(crate) fn parse_request<R: Request>(body: &[u8]) -> Result<R, ApiError> {
     fields.into_result().map(|()| request)
 }
 
+/// The fields whose value is a duration, which other registries accept as a number of seconds.
+const DURATION_KEYS: [&str; 2] = ["ttl", "for"];
+
 /// Extracts fields from a JSON body and collects all validation errors.
 #[derive(Default)]
 pub(crate) struct Fields {
@@ -240,7 +243,14 @@ impl FieldSource for Fields {
         match convert(value) {
             Ok(value) => Some(value),
             Err(found) => {
-                self.add_problem(key, format!("expected {expected}, not {}", describe_json_type(&found)), "");
+                let is_duration = DURATION_KEYS.contains(&key) && found.is_number();
+                let suggestion =
+                    if is_duration { format!("add a unit, as in \"{found}s\"") } else { String::new() };
+                self.add_problem(
+                    key,
+                    format!("expected {expected}, not {}", describe_json_type(&found)),
+                    &suggestion,
+                );
                 None
             }
         }

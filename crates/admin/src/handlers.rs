@@ -20,6 +20,7 @@ mod generated_part;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod instance_sets;
+pub(crate) mod instance_warnings;
 pub(crate) mod instances;
 pub(crate) mod login;
 pub(crate) mod members;

@@ -53,6 +53,9 @@ responses! {
         pub connections: Connections,
         /// The number of refused or failed requests by reason.
         pub rejections: BTreeMap<String, u64>,
+        /// The address at which each listener is open on this node. Omitted by nodes before 0.6.0.
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        pub listeners: BTreeMap<String, String>,
     }
 
     pub struct RouteStats {

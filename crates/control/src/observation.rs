@@ -101,6 +101,9 @@ pub struct NodeTraffic {
     /// The number of less busy entries that were omitted from `routes`.
     #[serde(default)]
     pub omitted_routes: usize,
+    /// The address at which each listener is open on this node.
+    #[serde(default)]
+    pub listeners: BTreeMap<String, String>,
 }
 
 /// The requests that a rate limit refused, or would have refused if it were enforced.
@@ -290,6 +293,12 @@ impl Observer {
             endpoints,
             retries: retries
                 .map(|((service, reason), count)| (Arc::clone(service), (*reason).to_owned(), *count))
+                .collect(),
+            listeners: self
+                .proxy
+                .addresses()
+                .into_iter()
+                .map(|(name, address)| (name, address.to_string()))
                 .collect(),
             budgets: budgets.collect(),
             refusals: refusals.collect(),

@@ -97,6 +97,7 @@ fn aggregate_traffic(nodes: &NodeReports<NodeTraffic>) -> api::Stats {
         totals: to_request_totals(&report.all),
         connections: api::Connections { active: report.connections_active, total: report.connections_total },
         rejections: report.rejections.clone(),
+        listeners: report.listeners.clone(),
     };
     let route = |(name, all): (&Arc<str>, RouteTotals<'_>)| {
         let services = all.services.iter().map(|(name, flow)| api::RouteServiceStats {

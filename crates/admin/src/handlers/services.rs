@@ -7,11 +7,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use gogate_api as api;
 use gogate_cluster::state::{Command, Instance, Outcome, Refusal, Registration, State, ZONE_KEY};
-use gogate_config::{
-    check_name, parse_duration,
-    problem::{nearest, shown},
-    reach,
-};
+use gogate_config::{check_name, parse_duration, problem::shown, reach};
 use gogate_control::{
     heartbeats::Renewal,
     state_memory::{for_instance, for_record},
@@ -20,7 +16,7 @@ use gogate_control::{
 use http::{HeaderValue, StatusCode};
 
 use super::{
-    instances,
+    instance_warnings, instances,
     page::{Page, PageRequest},
 };
 use crate::{
@@ -43,9 +39,6 @@ pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of tags, and of metadata entries, per instance.
 const TAGS_OR_METADATA_ENTRIES_MAX: usize = 64;
-
-/// Maximum number of service names that are compared with an unused name, which bounds the cost of a registration.
-const SUGGESTION_CANDIDATES_MAX: usize = 200;
 
 /// Default time that a blocking query waits for a change.
 const BLOCKING_QUERY_WAIT_DEFAULT: Duration = Duration::from_secs(30);
@@ -234,23 +227,16 @@ pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
         let found = state.registry().get(&id).cloned();
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
     });
-    let (expires_in_ms, instance) = found.ok_or_else(|| instance_not_found(&id))?;
-    let warning = unused_service_warning(context, &instance.name);
+    let (expires_in_ms, instance) = found.ok_or_else(|| match context.published.services().contains(&*id) {
+        true => ApiError::NotFound(format!(
+            "`{id}` is the name of a service, not the id of an instance: `gogate service list {id}` shows its instances, and \
+             `gogate backends {id}` all its endpoints"
+        )),
+        false => instance_not_found(&id),
+    })?;
+    let warning = instance_warnings::find(context, &instance, None);
     let shown = api::Instance { warning, ..instances::to_api_instance(&instance, expires_in_ms, None) };
     Ok(with_index_header(json(StatusCode::OK, &shown), index))
-}
-
-/// Returns a warning if the gateway document has services, but none called `name`.
-pub(crate) fn unused_service_warning(context: &Context, name: &str) -> Option<String> {
-    let known = context.published.services();
-    if known.is_empty() || known.contains(name) {
-        return None;
-    }
-    let similar = nearest(name, known.iter().map(String::as_str).take(SUGGESTION_CANDIDATES_MAX));
-    let suggestion = similar.map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default();
-    Some(format!(
-        "no service or route of the gateway document uses `{name}`, so the instance gets no requests{suggestion}"
-    ))
 }
 
 /// `DELETE /v1/services/{id}`. Returns the index of the change.

@@ -16,7 +16,7 @@ use crate::{
     handlers::{
         activation, backup, budgets, cache, certificates, cluster,
         config::{self, DocumentText},
-        disabled, instance_sets, instances, members,
+        disabled, instance_sets, instance_warnings, instances, members,
         named_parts::{self, WritablePart},
         page::PageRequest,
         services,
@@ -36,7 +36,7 @@ pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, 
     let done = services::register(call, registration, fields, once).await?;
     let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
     let instance = instances::to_api_instance(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
-    let warning = services::unused_service_warning(call.context, &instance.name);
+    let warning = instance_warnings::find(call.context, &done.instance, Some(call.caller.address()));
     Ok(done.add_index_and_audit_subject(json(status, &api::Instance { warning, ..instance })))
 }
 

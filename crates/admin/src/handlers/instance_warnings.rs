@@ -1,0 +1,65 @@
+//! Finds the reasons why a registered instance may not get the requests that its owner expects.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use gogate_cluster::state::Instance;
+use gogate_config::problem::nearest;
+
+use crate::context::Context;
+
+/// Maximum number of service names that are compared with an unused name, which bounds the cost of a registration.
+const SUGGESTION_CANDIDATES_MAX: usize = 200;
+
+/// Returns all warnings as one text. `registrant` is the client that has just registered the instance.
+pub(crate) fn find(context: &Context, instance: &Instance, registrant: Option<IpAddr>) -> Option<String> {
+    let warnings = [
+        unused_service(context, &instance.name),
+        foreign_loopback(context, instance, registrant),
+        ignored_weight(context, instance),
+    ];
+    warnings.into_iter().flatten().reduce(|all, next| format!("{all}. Also, {next}"))
+}
+
+/// Returns a warning if the gateway document has services, but none called `name`.
+fn unused_service(context: &Context, name: &str) -> Option<String> {
+    let known = context.published.services();
+    if known.is_empty() || known.contains(name) {
+        return None;
+    }
+    let declared = known.iter().map(String::as_str).filter(|own| gogate_config::written_name(own) == *own);
+    let similar = nearest(name, declared.take(SUGGESTION_CANDIDATES_MAX));
+    let suggestion = similar.map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default();
+    Some(format!(
+        "no service or route of the gateway document uses `{name}`, so the instance gets no requests{suggestion}"
+    ))
+}
+
+/// A service with `allow_loopback` is exempt, because it is meant to run beside every node.
+fn foreign_loopback(context: &Context, instance: &Instance, registrant: Option<IpAddr>) -> Option<String> {
+    if remote_host(&instance.address).is_some() || context.proxy.table().allows_loopback(&instance.name) {
+        return None;
+    }
+    let members = context.cluster.status().members;
+    let machines: BTreeSet<_> = members.iter().map(|member| remote_host(&member.peer)).collect();
+    (machines.len() > 1 || registrant.is_some_and(|client| !client.to_canonical().is_loopback())).then(|| {
+        format!(
+            "`{}` is a loopback address, at which each node reaches only its own machine or container; register an address that \
+             all nodes can reach",
+            instance.address
+        )
+    })
+}
+
+fn ignored_weight(context: &Context, instance: &Instance) -> Option<String> {
+    (instance.weight != 1 && context.proxy.table().ignores_weights(&instance.name)).then(|| {
+        format!("the weight has no effect with `round_robin`; give the service `{}` balance: weighted_round_robin", instance.name)
+    })
+}
+
+/// Returns the host of an address, or `None` if that is the local machine.
+fn remote_host(address: &str) -> Option<&str> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let is_loopback =
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback());
+    (!is_loopback && host != "localhost" && !host.ends_with(".localhost")).then_some(host)
+}
