@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Simulates the machines of docs/getting-started/three-machines.md. .ci/pages sources this file inside the page's namespaces.
 #
-# Each machine has its own network, /etc/gogate, /var/lib and /root. `ssh` and `scp` enter its namespaces, and `systemctl` starts
-# the node with the command of the systemd unit. The real package and unit are tested by .ci/packages.
+# Each machine has its own network, /etc/gogate, /etc/keepalived, /run, /var/lib and /root. `ssh` and `scp` enter its namespaces, and
+# `systemctl` starts keepalived, or the node with the command of the systemd unit. The real package and unit are tested by .ci/packages.
 
 declare -A machine_pids
 
@@ -21,6 +21,7 @@ create_machines() {
         ssh "root@10.0.1.$host" "
             ip link set lo up; ip link set eth0 up; ip address add 10.0.1.$host/24 dev eth0
             mount -t tmpfs tmpfs /etc/gogate; mount -t tmpfs tmpfs /var/lib
+            mount -t tmpfs tmpfs /etc/keepalived; mount -t tmpfs tmpfs /run
             touch /var/lib/binary; mount --bind '$(command -v gogate)' /var/lib/binary
             mount -t tmpfs tmpfs /root"
     done
@@ -29,9 +30,16 @@ create_machines() {
 ssh() { # ssh root@ADDRESS COMMAND
     # shellcheck disable=SC2016 # The remote shell expands the argument.
     local stubs='
-        apt() { test -e "$3"; }
+        apt() { test -e "$3" || PATH=$PATH:/usr/sbin hash "${@:3}"; }
         chown() { :; }
-        systemctl() { /var/lib/binary serve --config /etc/gogate/node.yaml & }'
+        systemctl() {
+            case "$1 ${*: -1}" in
+            "restart keepalived") /usr/sbin/keepalived --dont-fork --log-console --no-syslog --vrrp & ;;
+            "kill gogate") kill -KILL "$(cat /run/gogate.pid)" ;;
+            "stop gogate") ;;
+            *) /var/lib/binary serve --config /etc/gogate/node.yaml & echo $! >/run/gogate.pid ;;
+            esac
+        }'
     nsenter --target "${machine_pids[$1]}" --net --mount bash -ec "$stubs; $2"
 }
 
