@@ -4,6 +4,12 @@
 #     curl http://127.0.0.1:8081/hello     through n1; n2 is at 8082, n3 at 8083
 #     curl http://127.0.0.1:7071/v1/cluster
 #
+# The routes are in deploy/compose/gateway.yaml. docs/getting-started/first-cluster.md is a tutorial for this file.
+#
+# With one address for all three nodes at http://127.0.0.1:8080:
+#
+#     docker-compose --profile balancer up --build
+#
 # The default build compiles quickly, but uses more CPU per request (docs/benchmarks.md#build-profiles). For the fully optimised one:
 #
 #     BUILD_PROFILE=dist docker-compose up --build
@@ -23,6 +29,8 @@ x-node: &node
   # drain.wait, drain.deadline and what the store needs to close, so that a stop loses no request.
   stop_grace_period: 45s
   secrets: [peer]
+  # Lets the nodes reach a service that runs on the host.
+  extra_hosts: ["host.docker.internal:host-gateway"]
 
 x-environment: &environment
   GOGATE_ADMIN_LISTEN: 0.0.0.0:7070
@@ -71,6 +79,16 @@ services:
   time:
     <<: *sample
     command: ["sample", "--name", "time", "--listen", "0.0.0.0:9000", "--admin", "http://n1:7070,http://n2:7070,http://n3:7070"]
+
+  # A standalone gogate, outside the cluster, that forwards each connection to a node that is ready.
+  balancer:
+    image: gogate
+    profiles: [balancer]
+    command: ["serve", "/etc/gogate/balancer.yaml"]
+    restart: unless-stopped
+    stop_grace_period: 45s
+    ports: ["127.0.0.1:8080:8080"]
+    volumes: ["./deploy/compose:/etc/gogate:ro"]
 
   prometheus:
     image: prom/prometheus:v3.5.0
