@@ -74,6 +74,9 @@ services:
     sticky: { cookie: gogate_sid, ttl: 1h }
   # No endpoints here: the instances registered under the name `cart` are the service.
   cart: {}
+  account: {}
+  wiki: {}
+  billing: {}
   # The same for a sidecar on each node, which registers itself at 127.0.0.1 with a token of its own.
   sidecar: { allow_loopback: true }
   # Only some of its instances; tokens of other parts may use it.
@@ -130,6 +133,7 @@ routes:
   - name: carts
     match: { host: "*.shop.example.com", one_level: true, path_prefix: /cart }
     service: cart
+    policies: [filter, crowded]
   - name: cart-calls
     match: { path_prefix: /shop.Cart }
     service: cart-calls
@@ -153,6 +157,21 @@ routes:
     match: { path_prefix: /orders }
     service: api
     canary: { service: cart, steps: [5, 25, 50], interval: 2m }
+  - name: account
+    listeners: [secure]
+    match: { host: account.example.com }
+    service: account
+    policies: [login, authorize]
+  - name: wiki
+    listeners: [secure]
+    match: { host: wiki.example.com }
+    service: wiki
+    policies: [company]
+  - name: billing
+    listeners: [secure]
+    match: { host: billing.example.com }
+    service: billing
+    policies: [sessions, pages]
   - name: website
     match: { host: www.example.com }
     files: { site: website, fallback: /index.html }
@@ -237,6 +256,7 @@ policies:
       max_age: 24h
   web-calls: { grpc_web: true, https_only: true }
   fair-use: { rate_limit: { budget: free }, max_in_flight: 1000 }
+  crowded: { max_in_flight: { budget: slots } }
   uploads: { body_limit: 100MB, buffer: { request: 1MiB, stream_larger: true } }
   traced: { request_id: { header: X-Correlation-ID, trust: proxies } }
   branded: { error_service: { service: api, path: "/errors/{status}.html", statuses: [404, 500-599] } }
