@@ -1,11 +1,13 @@
 // The listeners of the document, with the routes or services behind them.
 
-import { getEvery } from './api.js';
-import { link } from './parts.js';
+import { openAddresses } from './addresses.js';
+import { all, getEvery } from './api.js';
+import { link, without } from './parts.js';
 import { table } from './table.js';
 import { NONE, plural } from './text.js';
+import { stats } from './traffic.js';
 
-const load = () => getEvery(5, '/v1/routes');
+const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats() });
 
 function protocol({ protocol, tls }) {
   return { http: tls ? 'HTTPS' : 'HTTP', tcp: tls ? 'TCP with TLS' : 'TCP', tls_passthrough: 'TLS passthrough', udp: 'UDP' }[protocol];
@@ -16,14 +18,14 @@ function destination({ name, protocol, services }, routes) {
   return link('routes', {}, plural(routes.filter(({ listeners }) => !listeners.length || listeners.includes(name)).length, 'route'));
 }
 
-function view({ listeners = [], routes }, context) {
-  return table('Listeners', [
+function view({ document: { listeners = [], routes }, stats }, context) {
+  return [without(stats.missing), table('Listeners', [
     { name: 'Listener', cell: ({ name }) => name },
-    { name: 'Address', cell: ({ address }) => address },
+    { name: 'Listens on', cell: (listener) => openAddresses(listener, stats.nodes) },
     { name: 'Protocol', cell: protocol },
     { name: 'Serves', cell: (listener) => destination(listener, routes) },
     { name: 'Policies', cell: ({ policies }) => policies.join(', ') || NONE },
-  ], listeners, { key: ({ name }) => name, empty: 'The configuration has no listener.', context });
+  ], listeners, { key: ({ name }) => name, empty: 'The configuration has no listener.', context })];
 }
 
 export default { title: 'Listeners', load, view };

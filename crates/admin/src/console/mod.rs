@@ -34,6 +34,7 @@ const FILES: &[File] = files![
     HTML_CONTENT_TYPE "index.html",
     STYLE_CONTENT_TYPE "style.css",
     SCRIPT_CONTENT_TYPE "actions.js",
+    SCRIPT_CONTENT_TYPE "addresses.js",
     SCRIPT_CONTENT_TYPE "api.js",
     SCRIPT_CONTENT_TYPE "app.js",
     SCRIPT_CONTENT_TYPE "apply_options.js",
