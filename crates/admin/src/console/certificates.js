@@ -2,7 +2,7 @@
 
 import { get, isUnknown, send } from './api.js';
 import { h } from './dom.js';
-import { endsSoon } from './overview.js';
+import { endsSoon, isUnreported } from './overview.js';
 import { breakable, notice, state } from './parts.js';
 import { table } from './table.js';
 import { NONE, day, daysUntil, now, plural, time } from './text.js';
@@ -36,9 +36,10 @@ function left(certificate) {
 }
 
 function problems({ nodes }) {
-  const all = Object.entries(nodes);
+  const all = Object.entries(nodes).filter(([, node]) => !isUnreported(node));
+  const unreported = Object.keys(nodes).filter((name) => isUnreported(nodes[name]));
   const found = all.filter(([, node]) => node.problem);
-  if (!found.length) return 'on every node';
+  if (!found.length) return unreported.length ? ['on every node that responds', h('small', {}, `unknown on ${unreported.join(', ')}`)] : 'on every node';
   const [, { problem }] = found[0];
   // What all nodes say is said once.
   if (found.length === all.length && found.every(([, node]) => node.problem === problem)) return state(problem, 'bad');

@@ -58,7 +58,7 @@ function ofCluster({ leader, nodes, zone_warning: zoneWarning }) {
     if (state === 'unreachable') found.push({ level: 'bad', text: `Node ${name} does not respond` });
     if (state === 'stopped') found.push({ level: 'bad', text: `Node ${name} has left the consensus: check its disk` });
     else if (lag > LAG_MAX) found.push({ level: 'warn', text: `Node ${name} is ${count(lag)} entries behind` });
-    else if (version < newest) found.push({ level: 'warn', text: `Node ${name} runs version ${version} of the configuration, others ${newest}`, page: 'history' });
+    else if (version != null && version < newest) found.push({ level: 'warn', text: `Node ${name} runs version ${version} of the configuration, others ${newest}`, page: 'history' });
     if (draining) found.push({ level: 'warn', text: `Node ${name} is draining: it is about to stop` });
   }
   return found;
@@ -120,10 +120,13 @@ export function endsSoon({ not_after: end, source, error }) {
   return Boolean(end) && daysUntil(end) < (source === 'acme' && !error ? 0 : DAYS_MIN);
 }
 
+/** Returns whether a node's entry for a certificate is only the API's placeholder for a node that did not respond. */
+export const isUnreported = ({ problem }) => problem === 'the node does not respond';
+
 function ofCertificates(certificates) {
   return certificates.flatMap((certificate) => {
     const { name, not_after: end, nodes, error, state } = certificate;
-    const problem = Object.values(nodes).find((node) => node.problem)?.problem;
+    const problem = Object.values(nodes).find((node) => node.problem && !isUnreported(node))?.problem;
     const days = end && daysUntil(end);
     if (endsSoon(certificate)) return [{ level: days < 3 ? 'bad' : 'warn', text: `Certificate ${name} ${days < 0 ? 'has expired' : `expires in ${plural(days, 'day')}`}`, page: 'certificates' }];
     if (error) return [{ level: end ? 'warn' : 'bad', text: `Ordering certificate ${name} failed: ${error}`, page: 'certificates' }];
