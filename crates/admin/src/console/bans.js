@@ -19,7 +19,7 @@ function load({ parameters: { filter, after } }) {
 /** Returns the kind of ban for a refused client, or null if the statistics identify the client only by a hash. */
 function kindOf({ limit, key }) {
   // A plan's clients are consumers, even if a name looks like an address.
-  if (/^(plan|quota):/.test(limit)) return 'consumer';
+  if (/^(plan|quota):[^:]+$/.test(limit)) return 'consumer';
   if (key.startsWith('sha256:')) return null;
   return /^(\d+(\.\d+){3}|[\da-f:]+\/64)$/.test(key) ? 'network' : 'consumer';
 }

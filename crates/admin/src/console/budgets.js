@@ -10,7 +10,7 @@ import { byName, stats } from './traffic.js';
 const load = () => all({ budgets: get('/v1/budgets?stale'), stats: stats() });
 
 function limit({ name, rate, per_ms: per, burst, in_flight: inFlight, key, enforce }) {
-  if (name.startsWith('quota:')) return ['the plan’s quota', h('small', {}, 'for each consumer, on all nodes together')];
+  if (/^quota:[^:]+$/.test(name)) return ['the plan’s quota', h('small', {}, 'for each consumer, on all nodes together')];
   if (!key) return 'not shared among nodes';
   const amount = inFlight == null ? `${count(rate)} ${per === 1000 ? 'per second' : `per ${span(per)}`}, burst ${count(burst)}` : `${count(inFlight)} concurrent`;
   return [amount, h('small', {}, breakable(key === 'global' ? 'shared by all clients' : `for each ${key}`), !enforce && ', not enforced')];
