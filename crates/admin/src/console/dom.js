@@ -4,7 +4,7 @@
 
 const SVG = 'http://www.w3.org/2000/svg';
 const DRAWN = new Set(['svg', 'path', 'circle', 'line', 'text']);
-const HANDLERS = ['onclick', 'oninput', 'onchange', 'onsubmit', 'onscroll'];
+const HANDLERS = ['onclick', 'oninput', 'onchange', 'onsubmit', 'onscroll', 'onkeydown', 'onfocus', 'onblur', 'onpointerdown', 'onpointermove', 'onpointerleave'];
 
 /** An element. Of its attributes `true` is one without a value; null and false are none. Handlers and `value` are properties. */
 export function h(name, attributes, ...children) {

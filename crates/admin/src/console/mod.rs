@@ -33,6 +33,7 @@ macro_rules! files {
 const FILES: &[File] = files![
     HTML_CONTENT_TYPE "index.html",
     STYLE_CONTENT_TYPE "style.css",
+    STYLE_CONTENT_TYPE "diagrams.css",
     SCRIPT_CONTENT_TYPE "actions.js",
     SCRIPT_CONTENT_TYPE "addresses.js",
     SCRIPT_CONTENT_TYPE "api.js",

@@ -151,16 +151,20 @@ function runningCanaries({ canaries }) {
     running.map((canary) => h('li', {}, canaryState(canary), ' on route ', link('routes', { name: canary.route }, canary.route))));
 }
 
-function tiles(now, past, changes) {
-  const tile = (name, value, detail, values) =>
-    h('div', { class: 'tile' }, h('dt', {}, name), h('dd', {}, h('strong', {}, value), h('span', {}, detail), chart(values, past.period_ms, changes)));
+function tiles(now, past, changes, nodeCount) {
+  const tile = (name, value, detail, values, options) => h('div', { class: 'tile' }, h('dt', {}, name),
+    h('dd', {}, h('strong', {}, value), h('span', {}, detail), chart(values, past, changes, { label: name, format: (own) => `${rate(own)}/s`, ...options })));
   const errors = (name, field) => tile(name, rate(now[field] ?? past[field].at(-1)), now[field] > 0 ? `${percent(now[field] / now.rate)} of requests` : '', past[field]);
+  // The current percentiles are reported by node. Only the history has a percentile over all requests.
+  const [latencyName, latencyDetail] = nodeCount > 1
+    ? ['p95 of the slowest node', `${now.slowest ? `${now.slowest}; ` : ''}chart: all nodes`]
+    : ['Latency, p95', now.p99 == null ? '' : `p99: ${latency(now.p99)}`];
   return h('dl', { class: 'tiles' },
     tile('Requests/s', rate(now.rate ?? past.rate.at(-1)), '', past.rate),
     errors('4xx/s', 'client_error_rate'),
     errors('5xx/s', 'error_rate'),
-    tile('Latency, p95', latency(now.p95), now.p99 == null ? '' : `p99: ${latency(now.p99)}`, past.p95_ms),
-    tile('Connections', count(now.connections), '', past.connections));
+    tile(latencyName, latency(now.p95), latencyDetail, past.p95_ms, { label: 'p95 of all nodes', format: latency, unit: '\u00a0ms' }),
+    tile('Connections', count(now.connections), '', past.connections, { format: count }));
 }
 
 function nodes({ cluster, stats }) {
@@ -211,7 +215,7 @@ function view(data, context) {
     trialBanners(data.rollouts.trials, context),
     verdict(data),
     runningCanaries(data),
-    tiles(total(data.stats), data.history, data.versions),
+    tiles(total(data.stats), data.history, data.versions, data.cluster.nodes.length),
     h('h2', {}, 'Nodes'),
     nodes(data),
     h('h2', {}, 'Recent failures'),

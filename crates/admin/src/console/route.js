@@ -66,7 +66,7 @@ export function routePage(route, { stats, history, versions, canaries, rollouts 
     h('h2', {}, `Route ${route.name}`),
     facts(route),
     h('h2', {}, 'Traffic', totals && h('small', {}, `${rate(totals.rate)} requests/s, ${rate(totals.client_error_rate)} 4xx/s, ${rate(totals.error_rate)} 5xx/s`)),
-    chart(byName(history.routes).get(route.name)?.rate ?? [], history.period_ms, versions),
+    chart(byName(history.routes).get(route.name)?.rate ?? [], history, versions, { label: 'Requests/s', format: (value) => `${rate(value)}/s` }),
     canary && canaryProgress(canary, context),
     route.models && models(route),
     h('h2', {}, 'Services'),

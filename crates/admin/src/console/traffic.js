@@ -2,7 +2,7 @@
 
 import { get, getEvery } from './api.js';
 import { notice, state } from './parts.js';
-import { latency, plural, rate } from './text.js';
+import { latency, now, plural, rate } from './text.js';
 
 /** `/v1/stats`. The first response after a while has no window yet, and so no rates: they are unknown, not 0. */
 export async function stats() {
@@ -15,7 +15,12 @@ export async function stats() {
   return stats;
 }
 
-export const history = () => getEvery(9, '/v1/stats/history');
+/** `/v1/stats/history`, with the time of the response in `receivedAt`, because the samples have no times. */
+export async function history() {
+  const history = await getEvery(9, '/v1/stats/history');
+  history.receivedAt ??= now();
+  return history;
+}
 
 export const byName = (rows) => new Map(rows.map((row) => [row.name, row]));
 
@@ -28,12 +33,14 @@ export function omitted({ omitted_routes: routes }) {
 export function total(stats) {
   const sum = (value) => stats.nodes.reduce((sum, node) => sum + (value(node) ?? 0), 0);
   const most = (value) => stats.nodes.map(value).reduce((most, one) => (one != null && (most == null || one > most) ? one : most), null);
+  const p95 = most((node) => node.latency_ms?.p95);
   return {
     rate: stats.window_ms ? sum((node) => node.rate) : null,
     error_rate: stats.window_ms ? sum((node) => node.error_rate) : null,
     client_error_rate: stats.window_ms ? sum((node) => node.client_error_rate) : null,
     connections: sum((node) => node.connections?.active),
-    p95: most((node) => node.latency_ms?.p95),
+    p95,
+    slowest: p95 == null ? null : stats.nodes.find((node) => node.latency_ms?.p95 === p95).name,
     p99: most((node) => node.latency_ms?.p99),
   };
 }
