@@ -268,7 +268,7 @@ function view({ status, trials }, context) {
     reloadProblems(status),
     containers(status),
     !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token with the write or admin role.`),
-    editor({ label: 'Gateway document', text: draft.text, isChanged: draft.isChanged(), oninput: mayWrite && ((text) => edit({ text }, context)), draw: context.draw }),
+    editor({ label: 'Gateway document', text: draft.text, isChanged: draft.isChanged(), problems: verdict?.problems, oninput: mayWrite && ((text) => edit({ text }, context)), draw: context.draw }),
     h('div', { role: 'status', id: 'verdict', tabindex: '-1' },
       !draft.isKept && notice('warn', 'This browser cannot save your draft: a reload would lose it. Apply it, or copy it to a file.'),
       outcome && notice(outcome.level, outcome.message),

@@ -54,6 +54,7 @@ const FILES: &[File] = files![
     SCRIPT_CONTENT_TYPE "explain.js",
     SCRIPT_CONTENT_TYPE "failures.js",
     SCRIPT_CONTENT_TYPE "forms.js",
+    SCRIPT_CONTENT_TYPE "highlight.js",
     SCRIPT_CONTENT_TYPE "history.js",
     SCRIPT_CONTENT_TYPE "listeners.js",
     SCRIPT_CONTENT_TYPE "overlaps.js",
