@@ -40,6 +40,7 @@ fn root_serves_the_console_to_browsers_and_the_api_index_to_other_clients() {
         }
     }
     assert!(seen > 10, "{files:?}");
+    assert_eq!(get(admin, "/console/diagrams.css").unwrap().status, 200);
     assert_eq!(get(admin, "/console/mod.rs").unwrap().status, 404);
 }
 

@@ -2,13 +2,15 @@
 //
 // A page is `{title, load, view}`: `load` asks for its data, `view` makes elements of it. `view` is called after each `load`, and by
 // `context.draw`. A page may also have `once` (it is not asked again by itself), `drawn` (called when its elements are there) and
-// `reset` (called when it is left, or the node was away: what it remembers may be no longer true).
+// `reset` (called when it is left, or the node was away: what it remembers may be no longer true). A page without a link in
+// the menu names the page under which it belongs in `parent`.
 // Invariant: the pause begins when the responses are there, so that a slow node is not asked more and more.
 
 import { Lost, forgetResponses, get } from './api.js';
 import bans from './bans.js';
 import budgets from './budgets.js';
 import certificates from './certificates.js';
+import cluster from './cluster.js';
 import configuration from './configuration.js';
 import consumers from './consumers.js';
 import { h, update } from './dom.js';
@@ -17,9 +19,12 @@ import events from './events.js';
 import explain from './explain.js';
 import failures from './failures.js';
 import history from './history.js';
+import instance from './instance.js';
 import listeners from './listeners.js';
+import { closeMenu, menu } from './navigation.js';
 import overview from './overview.js';
 import { address, notice } from './parts.js';
+import policies from './policies.js';
 import routes from './routes.js';
 import secrets from './secrets.js';
 import services from './services.js';
@@ -28,7 +33,10 @@ import { joinTabs, keep, logOutOtherTabs, token } from './session.js';
 import { beginLogin, endSession, finishLogin, ssoUrl } from './sso.js';
 import { now, setClock, time } from './text.js';
 
-const PAGES = { overview, listeners, routes, services, sites, failures, budgets, consumers, bans, certificates, secrets, configuration, history, events, explain };
+const PAGES = {
+  overview, cluster, listeners, routes, policies, services, instance, sites, failures, budgets, consumers, bans,
+  certificates, secrets, configuration, history, events, explain,
+};
 const PAUSE_MS = 2000;
 /** After a key in a filter. */
 const TYPING_MS = 150;
@@ -77,6 +85,7 @@ function navigate() {
   const before = context.page;
   Object.assign(context, place());
   refusal = null;
+  closeMenu();
   if (before !== context.page) {
     reset(before);
     data = null;
@@ -105,15 +114,12 @@ function draw() {
 }
 
 function header() {
-  const entries = Object.entries(PAGES).map(([name, page]) =>
-    h('li', {}, h('a', { href: `#/${name}`, 'aria-current': name === context.page ? 'page' : null }, page.title)));
   return h('header', {},
     h('button', { class: 'skip', type: 'button', onclick: () => document.getElementById('main').focus() }, 'Skip to content'),
     h('p', { class: 'brand' }, caller.cluster, h('span', {}, `gogate, node ${caller.node}`)),
-    h('nav', { 'aria-label': 'Pages' }, h('ul', {}, entries)),
-    h('p', { class: 'caller' }, caller.name ? `${caller.name}, ${caller.role}` : 'No token is required here',
+    menu(PAGES, context, h('p', { class: 'caller' }, caller.name ? `${caller.name}, ${caller.role}${caller.part ? `, part ${caller.part}` : ''}` : 'No token is required here',
       token.isSession() && h('button', { type: 'button', onclick: () => navigator.clipboard?.writeText(token.get()) }, 'Copy token'),
-      token.get() && h('button', { type: 'button', onclick: logOutEverywhere }, 'Log out')));
+      token.get() && h('button', { type: 'button', onclick: logOutEverywhere }, 'Log out'))));
 }
 
 function main(page) {

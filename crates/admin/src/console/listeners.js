@@ -24,7 +24,7 @@ function view({ document: { listeners = [], routes }, stats }, context) {
     { name: 'Listens on', cell: (listener) => openAddresses(listener, stats.nodes) },
     { name: 'Protocol', cell: protocol },
     { name: 'Serves', cell: (listener) => destination(listener, routes) },
-    { name: 'Policies', cell: ({ policies }) => policies.join(', ') || NONE },
+    { name: 'Policies', cell: ({ policies }) => (policies.length > 0 ? policies.map((name, index) => [index > 0 && ', ', link('policies', { name }, name)]) : NONE) },
   ], listeners, { key: ({ name }) => name, empty: 'The configuration has no listener.', context })];
 }
 

@@ -2,18 +2,17 @@
 
 import { all, get, getEvery } from './api.js';
 import { chart, versions } from './chart.js';
+import { LAG_MAX } from './cluster.js';
 import { h } from './dom.js';
 import { target } from './failures.js';
 import { address, breakable, link, state } from './parts.js';
+import { tolerance } from './quorum.js';
 import { reloadNotices } from './reloads.js';
 import { canaries, canaryState, regressionBanners, rollouts, trialBanners } from './rollouts.js';
 import { trouble } from './services.js';
 import { table } from './table.js';
 import { NONE, ago, count, daysUntil, latency, percent, plural, rate } from './text.js';
 import { columns, history, stats, total } from './traffic.js';
-
-/** Entries that a node may be behind: more are no matter of moments. */
-const LAG_MAX = 1000;
 
 /** When a certificate's end is near: gogate itself warns from then on, too. */
 const DAYS_MIN = 14;
@@ -216,7 +215,7 @@ function view(data, context) {
     verdict(data),
     runningCanaries(data),
     tiles(total(data.stats), data.history, data.versions, data.cluster.nodes.length),
-    h('h2', {}, 'Nodes'),
+    h('h2', {}, 'Nodes', h('small', {}, link('cluster', {}, tolerance(data.cluster).text))),
     nodes(data),
     h('h2', {}, 'Recent failures'),
     reasons(data.failures),

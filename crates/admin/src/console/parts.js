@@ -49,8 +49,15 @@ export function address(page, parameters = {}) {
   return `#/${page}${query.size ? `?${query}` : ''}`;
 }
 
+/** The generated name of a route, such as `api:www.example.com`, may break before its host. */
 export function link(page, parameters, text) {
-  return h('a', { href: address(page, parameters) }, breakable(text));
+  const segments = text.length > WORD_MAX ? [text] : text.split(/(?<=\w:)(?=[a-z*][^:]*\.)/);
+  return h('a', { href: address(page, parameters) }, segments.map((segment, index) => [index > 0 && h('wbr'), breakable(segment)]));
+}
+
+/** Renders pairs of a name and a value, except those without a value. */
+export function facts(rows) {
+  return h('dl', { class: 'steps' }, rows.filter(([, value]) => value).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
 }
 
 /** Takes the reader to a result that may be out of sight. */

@@ -1,36 +1,30 @@
-// The page of one route: its conditions, traffic, services, canary and policies.
+// The page of one route: its conditions, diagram, traffic, canary and services.
 
 import { chart } from './chart.js';
 import { h } from './dom.js';
-import { link, without } from './parts.js';
+import { flowDiagram, serviceShares } from './flow.js';
+import { facts, link, without } from './parts.js';
 import { canaryProgress, regressionBanners } from './rollouts.js';
 import { table } from './table.js';
 import { NONE, percent, rate } from './text.js';
 import { byName, columns } from './traffic.js';
 
-function facts(route) {
-  const rows = [
+function properties(route) {
+  return facts([
     ['Host and path', route.place],
-    ['Conditions', route.conditions || 'none'],
-    ['Listeners', link('listeners', {}, route.listeners.join(', ') || 'all HTTP listeners')],
-    ['Files', route.files],
+    ['Other hosts', route.siblings.length > 0 && route.siblings.map(({ name, host }, index) => [index > 0 && ', ', link('routes', { name }, host ?? name)])],
+    ['Conditions', route.conditions],
     ['Internal redirects', route.follow_redirect ? 'follows its own redirect' : route.accel_redirect && 'follows X-Accel-Redirect'],
-    ['Response', route.status && String(route.status)],
-  ];
-  return h('dl', { class: 'steps' }, rows.filter(([, value]) => value).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
+  ]);
 }
 
-function services(route, canary, totals) {
+function services(route, shares, totals) {
   const traffic = byName(totals?.services ?? []);
-  const share = (name) => {
-    if (canary) return name === canary.service ? canary.percent : 100 - canary.percent;
-    return route.split?.find(({ service }) => service === name)?.percent ?? 100;
-  };
   return table('Services of the route', [
     { name: 'Service', cell: (name) => link('services', { service: name }, name) },
-    ...route.models ? [] : [{ name: 'Share', number: true, cell: (name) => percent(share(name) / 100) }],
+    ...route.models ? [] : [{ name: 'Share', number: true, cell: (name) => percent(shares.get(name) / 100) }],
     ...columns((name) => traffic.get(name)),
-  ], canary ? [canary.stable_service, canary.service] : route.services, { key: (name) => name, empty: route.follow_redirect ? 'Another route responds.' : 'The gateway responds itself.' });
+  ], [...shares.keys()], { key: (name) => name });
 }
 
 function models(route) {
@@ -45,33 +39,24 @@ function models(route) {
   ];
 }
 
-function policies({ steps = [] }) {
-  return table('Policies in execution order', [
-    { name: 'Step', cell: (step) => `${steps.indexOf(step) + 1}. ${step.kind}` },
-    { name: 'Policy', cell: ({ policy, members }) => [policy, members && h('small', {}, members.join(' or '))] },
-    { name: 'Calls', cell: ({ service, fail_open: failsOpen }) => service && [link('services', { service }, service), failsOpen && h('small', {}, 'requests pass if it fails')] },
-    { name: 'Attached to', cell: ({ from }) => from },
-  ], steps, { key: (step) => steps.indexOf(step), empty: 'The route has no policies.' });
-}
-
-export function routePage(route, { stats, history, versions, canaries, rollouts }, context) {
+export function routePage(route, data, context) {
+  const { stats, history, versions, canaries, rollouts, flow } = data;
   const back = link('routes', {}, 'All routes');
   if (!route) return h('p', { class: 'empty' }, `The configuration has no route ${context.parameters.name}. `, back);
   const totals = byName(stats.routes).get(route.name);
   const canary = canaries.find((own) => own.route === route.name);
+  const shares = serviceShares(route, canary);
   return [
     h('p', { class: 'links' }, back, link('failures', { route: route.name }, 'Failed requests of this route')),
     without(stats.missing),
     regressionBanners(rollouts.regressions.filter((own) => own.route === route.name), context),
     h('h2', {}, `Route ${route.name}`),
-    facts(route),
+    properties(route),
+    flow?.name === route.name ? flowDiagram(route, canary, data) : h('p', { class: 'empty' }, 'Loading…'),
     h('h2', {}, 'Traffic', totals && h('small', {}, `${rate(totals.rate)} requests/s, ${rate(totals.client_error_rate)} 4xx/s, ${rate(totals.error_rate)} 5xx/s`)),
     chart(byName(history.routes).get(route.name)?.rate ?? [], history, versions, { label: 'Requests/s', format: (value) => `${rate(value)}/s` }),
     canary && canaryProgress(canary, context),
     route.models && models(route),
-    h('h2', {}, 'Services'),
-    services(route, canary, totals),
-    h('h2', {}, 'Policies', h('small', {}, 'in execution order')),
-    policies(route),
+    shares.size > 0 && [h('h2', {}, 'Services'), services(route, shares, totals)],
   ];
 }

@@ -2,7 +2,9 @@
 
 import { all, getEvery } from './api.js';
 import { versions } from './chart.js';
+import { forgetDocument, writtenName } from './definitions.js';
 import { h } from './dom.js';
+import { loadFlow } from './flow.js';
 import { clearResult, resultNotice } from './forms.js';
 import { purgeSection } from './purge.js';
 import { breakable, filterField, link, matching, sparkline, without } from './parts.js';
@@ -12,7 +14,11 @@ import { table } from './table.js';
 import { percent } from './text.js';
 import { byName, columns, history, omitted, stats } from './traffic.js';
 
-const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), history: history(), versions: versions(), canaries: canaries(), rollouts: rollouts() });
+async function load({ parameters: { name } }) {
+  const data = await all({ document: getEvery(5, '/v1/routes'), stats: stats(), history: history(), versions: versions(), canaries: canaries(), rollouts: rollouts() });
+  const route = name && data.document.routes.find((own) => own.name === name);
+  return { ...data, flow: route && await loadFlow(route, data.canaries.find((canary) => canary.route === name), data.document) };
+}
 
 /** Host and path in one text. */
 function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
@@ -34,7 +40,7 @@ const service = (name) => link('services', { service: name }, name);
 function name(row) {
   if (row.of) return h('span', { class: 'part' }, service(row.name));
   if (row.other) return row.name ? [row.name, h('small', {}, 'not in the document')] : h('em', {}, 'no route');
-  return [link('routes', { name: row.name }, row.name), row.policies?.length > 0 && h('small', {}, breakable(row.policies.join(', ')))];
+  return [link('routes', { name: row.name }, row.name), row.policies?.length > 0 && h('small', {}, row.policies.map((policy, index) => [index > 0 && ', ', link('policies', { name: policy }, policy)]))];
 }
 
 function destination({ of, other, services, status, files, models, follow_redirect: followsRedirect }) {
@@ -88,7 +94,14 @@ function list({ document: { routes }, stats, history, canaries }, context) {
 function view(data, context) {
   if (!context.parameters.name) return [resultNotice(), list(data, context)];
   const route = byName(data.document.routes).get(context.parameters.name);
-  return routePage(route && { ...route, place: place(route), conditions: conditions({ ...route, listeners: [] }) }, data, context);
+  // Each host in a route's list of hosts is a route of its own.
+  const siblings = route && data.document.routes.filter((own) => own !== route && writtenName(own.name) === writtenName(route.name));
+  return routePage(route && { ...route, siblings, place: place(route), conditions: conditions({ ...route, listeners: [] }) }, data, context);
 }
 
-export default { title: 'Routes', load, view, reset: clearResult };
+function reset() {
+  clearResult();
+  forgetDocument();
+}
+
+export default { title: 'Routes', load, view, reset };

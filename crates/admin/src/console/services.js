@@ -33,7 +33,7 @@ export function trouble({ routed, available, total, failing }) {
 }
 
 /** How one node sees an endpoint, in a word and how bad that is. */
-function seen({ health, breaker, ejected }) {
+export function seen({ health, breaker, ejected }) {
   if (health === 'unhealthy') return ['unhealthy', 'bad'];
   if (ejected) return ['ejected', 'bad'];
   if (breaker === 'open') return ['breaker open', 'bad'];
@@ -42,7 +42,7 @@ function seen({ health, breaker, ejected }) {
 }
 
 /** One word if all nodes see the same, else what each sees. */
-function health({ nodes = {} }) {
+export function health({ nodes = {} }) {
   const views = Object.entries(nodes).map(([name, node]) => [name, ...seen(node)]);
   if (!views.length) return NONE;
   const [, word, level] = views[0];
@@ -54,7 +54,7 @@ function health({ nodes = {} }) {
   return h('span', { class: 'views' }, views.map(([name, word, level]) => state(`${name}: ${word}`, level)));
 }
 
-function lastError({ nodes = {} }) {
+export function lastError({ nodes = {} }) {
   const failed = Object.entries(nodes).filter(([, node]) => node.last_error);
   if (!failed.length) return NONE;
   const [name, last] = failed.reduce((last, one) => (Date.parse(one[1].last_error_at) > Date.parse(last[1].last_error_at) ? one : last));
@@ -111,7 +111,7 @@ function pages({ rows, total }, context) {
   return total > rows.length && h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one, or `, listAll, '.');
 }
 
-function toggle({ id, held_back: held }, context) {
+export function toggle({ id, held_back: held }, context) {
   const [label, method] = held?.reason === 'disabled' ? ['Enable', 'DELETE'] : ['Disable', 'PUT'];
   return actionButton(label, method, `/v1/services/${encodeURIComponent(id)}/disabled`, context);
 }
@@ -121,7 +121,7 @@ function registered({ rows, total }, context) {
   return [
     h('h2', { id: 'instances' }, 'Registered instances', h('small', {}, total > 0 && count(total))),
     table('Registered instances', [
-      { name: 'Instance', cell: (instance) => instance.id },
+      { name: 'Instance', cell: ({ id }) => link('instance', { id }, id) },
       { name: 'Service', cell: (instance) => instance.name },
       { name: 'Address', cell: ({ address, held_back: held }) => [address, held && h('small', {}, `gets no requests: ${held.reason.replaceAll('_', ' ')}`)] },
       { name: 'Expires in', number: true, cell: (instance) => (instance.expires_in_ms == null ? 'never' : span(instance.expires_in_ms)) },
