@@ -22,6 +22,7 @@ import history from './history.js';
 import instance from './instance.js';
 import listeners from './listeners.js';
 import { closeMenu, menu } from './navigation.js';
+import newRoute from './new_route.js';
 import overview from './overview.js';
 import { address, notice } from './parts.js';
 import policies from './policies.js';
@@ -34,7 +35,7 @@ import { beginLogin, endSession, finishLogin, ssoUrl } from './sso.js';
 import { now, setClock, time } from './text.js';
 
 const PAGES = {
-  overview, cluster, listeners, routes, policies, services, instance, sites, failures, budgets, consumers, bans,
+  overview, cluster, listeners, routes, 'new-route': newRoute, policies, services, instance, sites, failures, budgets, consumers, bans,
   certificates, secrets, configuration, history, events, explain,
 };
 const PAUSE_MS = 2000;

@@ -36,24 +36,34 @@ let result = null;
 let isApplying = false;
 let isChecking = false;
 let timer = 0;
+/** The part that the caller is limited to, which is then edited in place of the whole document. */
+let part;
+/** The version of the whole document when `newest` was read. A part's own version is that of its last change. */
+let readAt = null;
+/** A change that another page has requested for the draft: `{subject, change}`. */
+let proposal = null;
 
 const isStale = () => newest != null && (newest.version !== draft.base.version || newest.text !== draft.base.text);
-const textOf = (version) => getText(`/v1/config?stale&version=${version}`);
+const resource = () => (part ? `/v1/config/parts/${encodeURIComponent(part)}` : '/v1/config');
+const textOf = (version) => getText(`${resource()}?stale&version=${version}`);
 
 function put(query, text, version) {
-  return send('PUT', `/v1/config${query}`, text, { 'content-type': 'application/yaml', ...(version != null && { 'if-match': `"${version}"` }) });
+  return send('PUT', resource() + query, text, { 'content-type': 'application/yaml', ...(version != null && { 'if-match': `"${version}"` }) });
 }
 
 async function load(context) {
   const [status, { trials }] = await Promise.all([get('/v1/config/status?stale'), rollouts()]);
-  if (status.version !== newest?.version) {
-    newest = await orNull(getText('/v1/config?stale')) ?? { text: '', version: 0 };
+  if (part !== context.caller().part) [part, newest] = [context.caller().part, null];
+  if (!newest || status.version !== (part ? readAt : newest.version)) {
+    newest = await orNull(getText(`${resource()}?stale`)) ?? { text: '', version: 0 };
+    readAt = status.version;
     if (draft.isChanged()) verdict = CHECKING;
   }
   if (outcome?.version < newest.version) outcome = null;
   if (isApplying) return { status, trials };
   if (isStale() && !draft.isChanged() && !merging) draft.change({ base: newest, text: newest.text, sent: null });
   if (context.parameters.undo && context.mayWrite()) await undo(Number(context.parameters.undo), context);
+  if (proposal) takeProposal(context);
   if (verdict?.isOpen && !timer) check(context);
   return { status, trials };
 }
@@ -71,6 +81,26 @@ function edit(parts, context) {
   clearTimeout(timer);
   timer = setTimeout(() => { timer = 0; check(context); }, CHECK_AFTER_MS);
   context.draw();
+}
+
+/** Opens the editor, and replaces the draft's text with `change(text)`, unless that returns null. `subject` names what the change adds. */
+export function propose(subject, change) {
+  proposal = { subject, change };
+  location.hash = '#/configuration';
+}
+
+function takeProposal(context) {
+  const { subject, change } = proposal;
+  proposal = null;
+  const text = change(draft.text);
+  if (text == null) {
+    outcome = { level: 'bad', message: `Could not add ${subject}, because the structure of the text was not recognized. Add it in the editor.` };
+  } else {
+    edit({ text }, context);
+    outcome = { level: '', message: `Your draft adds ${subject}. It has not been applied yet.`, version: newest.version };
+    compare();
+  }
+  result = text == null ? 'verdict' : 'review';
 }
 
 /** One at a time: a check that is left out here is made after the next `load`. */
@@ -174,7 +204,11 @@ async function undo(version, context) {
   if (Number(context.parameters.undo) !== version) return;
   context.go({ undo: null });
   if (!texts) {
-    outcome = { level: 'bad', message: `Version ${version} cannot be undone: it or the previous version is no longer stored.` };
+    outcome = { level: 'bad', message: `Version ${version} cannot be undone: it or the previous version is no longer stored${part ? `, or has no part ${part}` : ''}.` };
+    return;
+  }
+  if (part && texts[0].version !== version) {
+    outcome = { level: 'bad', message: `Version ${version} did not change part ${part}, so your token cannot undo it.` };
     return;
   }
   const { text: had } = draft;
@@ -262,7 +296,8 @@ function view({ status, trials }, context) {
   const { version } = newest ?? draft.base;
   const mayWrite = context.mayWrite();
   return [
-    h('p', { class: 'lead', id: 'version' }, version ? `Version ${version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'View history')),
+    h('p', { class: 'lead', id: 'version' }, part && `Your token can change only part ${part}, which is shown here. `,
+      version ? `Version ${version}. ` : `There is no ${part ? 'such part' : 'configuration'} yet. `, h('a', { href: '#/history' }, 'View history')),
     trialBanners(trials, context),
     nodes(status),
     reloadProblems(status),

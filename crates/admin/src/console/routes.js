@@ -70,7 +70,7 @@ function list({ document: { routes }, stats, history, canaries }, context) {
   const below = (route) => (route.services.length > 1 ? route.services : []).map((own) =>
     ({ name: own, of: route.name, totals: route.totals?.services.find((totals) => totals.name === own) }));
   return [
-    filterField(context, 'Route, host, path or service'),
+    h('div', { class: 'toolbar' }, filterField(context, 'Route, host, path or service'), context.mayWrite() && h('a', { class: 'button', href: '#/new-route' }, 'New route')),
     without(stats.missing),
     omitted(stats),
     table('Routes', [
