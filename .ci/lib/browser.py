@@ -9,7 +9,7 @@ from typing import Any
 
 from playwright.sync_api import Browser, BrowserContext, ConsoleMessage, Dialog, Page, Request, expect, sync_playwright
 
-PAGES = ("overview", "listeners", "routes", "services", "sites", "failures", "budgets", "consumers", "bans", "certificates", "secrets", "configuration", "history", "events", "explain")
+PAGES = ("overview", "cluster", "listeners", "routes", "policies", "services", "sites", "failures", "budgets", "consumers", "bans", "certificates", "secrets", "configuration", "history", "events", "explain")
 SIZES = {"wide": (1920, 1080), "laptop": (1280, 800), "tablet": (860, 1100), "phone": (390, 844)}
 WITHIN_MS = 30_000
 
