@@ -39,5 +39,5 @@ export function policyDefinitions(written) {
 /** Returns the name of the budget that a policy's `rate_limit` uses, or `undefined` if the policy has none. */
 export function budgetName(policy, definitions) {
   const limit = definitions.get(policy)?.rate_limit;
-  return limit ? limit.budget ?? `${policy}:rate` : undefined;
+  return limit ? limit.budget ?? `${policy}${policy.includes(':') ? '' : ':own'}:rate` : undefined;
 }

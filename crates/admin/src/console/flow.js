@@ -3,7 +3,7 @@
 import { openAddresses } from './addresses.js';
 import { all, get, orNull, withQuery } from './api.js';
 import { failureLevel, failureMarks, isTargetFailure, recentFailures, suspectSteps } from './attribution.js';
-import { budgetName, policyDefinitions, writtenDocument } from './definitions.js';
+import { budgetName, policyDefinitions, writtenDocument, writtenName } from './definitions.js';
 import { h } from './dom.js';
 import { breakable, link, state } from './parts.js';
 import { health, seen, trouble } from './services.js';
@@ -26,7 +26,7 @@ export function loadFlow(route, canary, routes) {
   const hasRateLimit = route.steps?.some(({ kind }) => kind === 'rate_limit');
   return all({
     name: route.name,
-    failures: get(withQuery('/v1/failures', { route: route.name, limit: 300 })),
+    failures: get(withQuery('/v1/failures', { route: writtenName(route.name), limit: 300 })),
     backends: Promise.all([...serviceShares(route, canary).keys()].slice(0, SERVICES_MAX).map(endpointsOf)).then((lists) => byName(lists.flat())),
     definitions: hasRateLimit ? writtenDocument(routes).then(policyDefinitions) : new Map(),
   });
@@ -105,7 +105,7 @@ function ownResponse({ files, status, follow_redirect: followsRedirect }) {
 /** Renders the diagram. `flow` is the result of `loadFlow`. */
 export function flowDiagram(route, canary, { flow, stats, document: { listeners = [] } }) {
   const [budgets, services] = [byName(stats.budgets), byName(stats.services)];
-  const totals = byName(stats.routes).get(route.name);
+  const totals = byName(stats.routes).get(writtenName(route.name));
   const shares = serviceShares(route, canary);
   const failures = recentFailures(flow.failures).map((failure) => {
     const steps = suspectSteps(failure, route, flow.definitions, budgets);

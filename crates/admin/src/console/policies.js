@@ -44,7 +44,7 @@ function collectPolicies({ routes: { routes, listeners = [] }, written, stats, f
   for (const route of routes) {
     for (const step of route.steps ?? []) {
       policy(step.policy).kinds.add(step.kind);
-      for (const name of [step.policy, ...step.members ?? []]) policy(name).routes.add(route.name);
+      for (const name of [step.policy, ...step.members ?? []]) policy(name).routes.add(writtenName(route.name));
     }
   }
   for (const failure of recentFailures(failures).filter(({ route }) => routesByName.has(route))) {

@@ -1,6 +1,7 @@
 // The page of one route: its conditions, diagram, traffic, canary and services.
 
 import { chart } from './chart.js';
+import { writtenName } from './definitions.js';
 import { h } from './dom.js';
 import { flowDiagram, serviceShares } from './flow.js';
 import { facts, link, without } from './parts.js';
@@ -43,18 +44,18 @@ export function routePage(route, data, context) {
   const { stats, history, versions, canaries, rollouts, flow } = data;
   const back = link('routes', {}, 'All routes');
   if (!route) return h('p', { class: 'empty' }, `The configuration has no route ${context.parameters.name}. `, back);
-  const totals = byName(stats.routes).get(route.name);
+  const totals = byName(stats.routes).get(writtenName(route.name));
   const canary = canaries.find((own) => own.route === route.name);
   const shares = serviceShares(route, canary);
   return [
-    h('p', { class: 'links' }, back, link('failures', { route: route.name }, 'Failed requests of this route')),
+    h('p', { class: 'links' }, back, link('failures', { route: writtenName(route.name) }, 'Failed requests of this route')),
     without(stats.missing),
     regressionBanners(rollouts.regressions.filter((own) => own.route === route.name), context),
     h('h2', {}, `Route ${route.name}`),
     properties(route),
     flow?.name === route.name ? flowDiagram(route, canary, data) : h('p', { class: 'empty' }, 'Loading…'),
     h('h2', {}, 'Traffic', totals && h('small', {}, `${rate(totals.rate)} requests/s, ${rate(totals.client_error_rate)} 4xx/s, ${rate(totals.error_rate)} 5xx/s`)),
-    chart(byName(history.routes).get(route.name)?.rate ?? [], history, versions, { label: 'Requests/s', format: (value) => `${rate(value)}/s` }),
+    chart(byName(history.routes).get(writtenName(route.name))?.rate ?? [], history, versions, { label: 'Requests/s', format: (value) => `${rate(value)}/s` }),
     canary && canaryProgress(canary, context),
     route.models && models(route),
     shares.size > 0 && [h('h2', {}, 'Services'), services(route, shares, totals)],

@@ -94,7 +94,7 @@ function list({ document: { routes }, stats, history, canaries }, context) {
 function view(data, context) {
   if (!context.parameters.name) return [resultNotice(), list(data, context)];
   const route = byName(data.document.routes).get(context.parameters.name);
-  // Each host in a route's list of hosts is a route of its own.
+  // Each host in a route's list of hosts is a route of its own, whose traffic counts for the first.
   const siblings = route && data.document.routes.filter((own) => own !== route && writtenName(own.name) === writtenName(route.name));
   return routePage(route && { ...route, siblings, place: place(route), conditions: conditions({ ...route, listeners: [] }) }, data, context);
 }
