@@ -1,4 +1,4 @@
-//! Runs the controller. Everything except the election runs on one thread.
+//! Runs the controller. The leader election has its own thread, and all other tasks share one thread.
 //!
 //! Every replica watches Kubernetes. The holder of the Lease also runs three loops: one applies the document, one
 //! replaces instances, and one writes to Kubernetes. The loops are separate so that a changed endpoint never waits

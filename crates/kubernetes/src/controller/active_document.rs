@@ -15,7 +15,7 @@ use crate::{
     resources::Kind,
 };
 
-/// Also returns the names of the policies that have `shared: true`.
+/// Returns the names of the document's policies that have `shared: true`, and its other facts on which a translation depends.
 pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     let (mut shared_policies, mut active) = (BTreeSet::new(), ActiveDocument::default());
     for (name, policy) in section(root, "policies") {

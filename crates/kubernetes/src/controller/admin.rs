@@ -173,7 +173,7 @@ impl AdminApi {
             .unwrap_or_default())
     }
 
-    /// Returns the names of the policies that have `shared: true`, and what else the translation needs from the document.
+    /// Fetches the active document, and returns the names of its shared policies and its other facts on which a translation depends.
     pub async fn active_document(&self) -> Result<(BTreeSet<String>, ActiveDocument), Error> {
         Ok(self.get_yaml("/v1/config").await?.as_ref().map(active_document::read).unwrap_or_default())
     }
@@ -241,7 +241,8 @@ impl AdminApi {
         self.write(call).await
     }
 
-    /// Writes one secret or set of instances, and tells a refusal of that write from a failure of the gateway.
+    /// Writes one secret or one set of instances. The inner error is a refusal of this write, and the outer error is a failure of the
+    /// gateway.
     async fn write(&self, call: Call) -> WriteResult {
         let call = call.repeatable();
         let mut result = self.0.call(&call).await;

@@ -1,4 +1,4 @@
-//! Keeps the gateway's stored secrets equal to those that the part needs.
+//! Stores the secrets that the controller's part of the gateway document uses, and deletes those that it no longer uses.
 //!
 //! A few new secrets are stored before the document that uses them. The gateway accepts only about 50 changes a second, so a larger
 //! number is deferred: the document is applied without them, and they are stored while the controller has nothing else to do.
@@ -32,7 +32,8 @@ const IMMEDIATE_WRITES_MAX: usize = 100;
 
 const CONCURRENT_WRITES: usize = 16;
 
-/// How often the document takes up the deferred secrets that have been stored. Each time, the nodes compile the whole document.
+/// The interval at which secrets that were stored in the background are added to the document. They are added in batches, because
+/// each addition makes the nodes compile the whole document.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 
 struct NewSecret {
@@ -48,7 +49,7 @@ pub(super) struct SecretSync<'a> {
     stored: BTreeSet<String>,
     /// The deferred secrets that are not stored yet, oldest owner first.
     backlog: VecDeque<NewSecret>,
-    /// When the translation may next use the deferred secrets that have been stored, or `None` if no secret is deferred.
+    /// The time at which the next batch of secrets stored in the background is added to the document, or `None` without a backlog.
     release_at: Option<Instant>,
     /// The stored secrets that the active part does not use.
     unused: Vec<String>,

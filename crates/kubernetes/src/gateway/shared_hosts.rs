@@ -45,7 +45,7 @@ struct Paths<'a> {
     exact: HashSet<(&'a str, String)>,
 }
 
-/// What a route does with the requests of a match.
+/// Whether a generated route serves or denies its requests, which decides the requests that it leaves to other namespaces.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Serve,

@@ -136,7 +136,8 @@ impl<'a> PartBuilder<'a> {
         Ok(name)
     }
 
-    /// Adds an unused policy that tells the next leader that the part's protections depend on objects of this kind.
+    /// Records in the document that a protected route depends on objects of `kind`. The record is a policy that no route uses. A
+    /// restarted controller that may not read this kind finds the policy, and so does not remove the route.
     pub fn mark_protection_by(&mut self, kind: Kind) {
         let policy = PolicySpec { https_only: Some(true), ..PolicySpec::default() };
         self.part.document.policies.insert(protection_marker(kind), policy);

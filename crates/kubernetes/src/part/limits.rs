@@ -30,7 +30,7 @@ const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100 };
 /// The limit of a part is divided by this number to get the reserve for small objects.
 const RESERVE_DIVISOR: usize = 5;
 
-/// How much a document, or an object's entries, use of the gateway's limits.
+/// The size of a document or of one object's entries, in the two units that the gateway limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Size {
     bytes: usize,
