@@ -20,18 +20,22 @@ const CONTENT_KEY_BYTES_MIN: usize = 12;
 /// Removes the client's choice of an account. This precedes the policies, so that `request_headers` can make that choice.
 #[cold]
 pub(crate) fn remove_account_headers(headers: &mut HeaderMap) {
-    for name in api::ACCOUNT_HEADERS {
+    remove_matching(headers, |name, _| api::ACCOUNT_HEADERS.contains(&name));
+}
+
+/// One pass over the few headers of a message is faster than parsing and hashing each name of a list.
+fn remove_matching(headers: &mut HeaderMap, is_removed: impl Fn(&str, &HeaderValue) -> bool) {
+    let matching = headers.iter().filter(|(name, value)| is_removed(name.as_str(), value));
+    for name in matching.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         headers.remove(name);
     }
 }
 
 pub(crate) fn prepare_request(headers: &mut HeaderMap, provider: Option<&Provider>) {
-    for name in api::KEY_HEADERS {
-        headers.remove(name);
-    }
-    // These could make the provider decode the request differently than the gateway, or send only part of the response.
-    headers.remove(header::CONTENT_ENCODING);
-    headers.remove(header::RANGE);
+    // The last two could make the provider decode the request differently than the gateway, or send only part of the response.
+    remove_matching(headers, |name, _| {
+        api::KEY_HEADERS.contains(&name) || matches!(name, "content-encoding" | "range")
+    });
     // With another media type, a provider could read another model from the same bytes, for example as a form.
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     // A decompressor would need more memory than the rest of an open stream.
@@ -57,16 +61,11 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, status: StatusCode, prov
             || api::ACCOUNT_HEADERS.contains(&name)
             || (provider.is_some()
                 && api::PROVIDER_HEADER_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
-            || key.is_some_and(|key| memmem::find(value.as_bytes(), key.as_bytes()).is_some())
+            || key.is_some_and(|key| {
+                value.len() >= key.len() && memmem::find(value.as_bytes(), key.as_bytes()).is_some()
+            })
     };
-    let names: Vec<_> = headers
-        .iter()
-        .filter(|(name, value)| is_private(name.as_str(), value))
-        .map(|(name, _)| name.clone())
-        .collect();
-    for name in names {
-        headers.remove(name);
-    }
+    remove_matching(headers, is_private);
 }
 
 /// Returns the format of a response body. Ollama sends lines of JSON even if the request has no `stream`.

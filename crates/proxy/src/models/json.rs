@@ -151,7 +151,8 @@ impl Scanner {
                 State::Escape => self.scan_escape(byte)?,
                 State::Unicode { digits, unit } => self.scan_unicode_digit(digits, unit, byte)?,
                 State::Literal { value, matched } => {
-                    self.scan_literal(value, matched, byte, position, visit)?;
+                    at += self.scan_literal(value, matched, &input[at..], position, visit)?;
+                    continue;
                 }
                 _ if is_whitespace(byte) => {}
                 _ => self.scan_structure(byte, position, visit)?,
@@ -255,15 +256,19 @@ impl Scanner {
         self.escape_bytes = 0;
     }
 
+    fn reads_text(&self) -> bool {
+        self.is_in_key || self.key.has_short_text()
+    }
+
     fn store_text(&mut self, bytes: &[u8]) {
-        if self.is_in_key || self.key.has_short_text() {
+        if self.reads_text() {
             let count = bytes.len().min(TEXT_BYTES_MAX - self.text_length);
             self.text[self.text_length..][..count].copy_from_slice(&bytes[..count]);
             self.text_length += count;
         }
     }
 
-    /// Scans a string up to and including its next quote or backslash. Returns the number of bytes consumed.
+    /// Scans a string up to and including its next quote or backslash, and the colon after a key. Returns the number of bytes consumed.
     fn scan_text(
         &mut self,
         input: &[u8],
@@ -271,24 +276,34 @@ impl Scanner {
         visit: &mut impl FnMut(Item<'_>),
     ) -> Result<usize, InvalidJson> {
         let length = plain_text_length(input);
-        self.store_text(&input[..length]);
-        match input.get(length) {
-            None => return Ok(length),
-            Some(b'\\') => self.state = State::Escape,
-            Some(b'"') if self.is_in_key => {
-                self.set_key(
-                    Key::of_name(&self.text[..self.text_length]),
-                    self.value_start..position + length + 1,
-                );
-                self.state = State::Colon;
+        if input.get(length) != Some(&b'"') {
+            self.store_text(&input[..length]);
+            match input.get(length) {
+                None => return Ok(length),
+                Some(b'\\') => self.state = State::Escape,
+                Some(_) => return Err(InvalidJson),
             }
-            Some(b'"') => {
-                visit(self.item(Value::Text(&self.text[..self.text_length]), position + length + 1));
-                self.state = State::AfterValue;
-            }
-            Some(_) => return Err(InvalidJson),
+            return Ok(length + 1);
         }
-        Ok(length + 1)
+        // Most strings have no escape and arrive in one chunk, so they need no copy.
+        let text = if self.text_length > 0 {
+            self.store_text(&input[..length]);
+            &self.text[..self.text_length]
+        } else if self.reads_text() {
+            &input[..length.min(TEXT_BYTES_MAX)]
+        } else {
+            &[]
+        };
+        let end = position + length + 1;
+        if !self.is_in_key {
+            visit(self.item(Value::Text(text), end));
+            self.state = State::AfterValue;
+            return Ok(length + 1);
+        }
+        self.set_key(Key::of_name(text), self.value_start..end);
+        let has_colon = input.get(length + 1) == Some(&b':');
+        self.state = if has_colon { State::Value } else { State::Colon };
+        Ok(length + 1 + usize::from(has_colon))
     }
 
     fn scan_escape(&mut self, byte: u8) -> Result<(), InvalidJson> {
@@ -362,29 +377,31 @@ impl Scanner {
         Ok(input.len())
     }
 
+    /// Scans the rest of `true`, `false` or `null`. Returns the number of bytes consumed.
     fn scan_literal(
         &mut self,
         value: Option<bool>,
         matched: usize,
-        byte: u8,
+        input: &[u8],
         position: usize,
         visit: &mut impl FnMut(Item<'_>),
-    ) -> Result<(), InvalidJson> {
+    ) -> Result<usize, InvalidJson> {
         let word: &[u8] = match value {
             Some(true) => b"true",
             Some(false) => b"false",
             None => b"null",
         };
-        if word[matched] != byte {
+        let count = input.len().min(word.len() - matched);
+        if word[matched..].iter().zip(input).any(|(expected, byte)| expected != byte) {
             return Err(InvalidJson);
         }
-        self.state = if matched + 1 < word.len() {
-            State::Literal { value, matched: matched + 1 }
+        self.state = if matched + count < word.len() {
+            State::Literal { value, matched: matched + count }
         } else {
-            visit(self.item(value.map_or(Value::Null, Value::Boolean), position + 1));
+            visit(self.item(value.map_or(Value::Null, Value::Boolean), position + count));
             State::AfterValue
         };
-        Ok(())
+        Ok(count)
     }
 }
 

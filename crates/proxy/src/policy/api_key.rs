@@ -83,16 +83,19 @@ impl ApiKey {
         names: &[&str],
         sender: &Sender<'_>,
     ) {
+        if headers.contains_key(&self.policy.header) {
+            return;
+        }
         for name in names {
             let scheme: &[u8] = if self.policy.header == header::AUTHORIZATION { b"Bearer " } else { b"" };
             if let Some(key) = headers.get(*name).map(HeaderValue::as_bytes)
-                && !headers.contains_key(&self.policy.header)
                 && matches!(self.presented_key(headers, uri), Ok(None))
                 && self.owner_of_key(key, sender).is_some()
                 && let Ok(value) = HeaderValue::try_from([scheme, key].concat())
             {
                 headers.remove(*name);
                 headers.insert(&self.policy.header, value);
+                return;
             }
         }
     }

@@ -406,7 +406,8 @@ impl Body for ModelBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
         for _ in 0..CHUNKS_PER_POLL_MAX {
-            let is_waiting = self.must_wait_for_usage(cx) || self.must_wait_for_previous_id();
+            let is_waiting = (!self.withheld.is_empty() && self.must_wait_for_usage(cx))
+                || self.must_wait_for_previous_id();
             let chunk = match self.progress {
                 _ if !self.withheld.is_empty() && !is_waiting => self.withheld.take().freeze(),
                 Progress::BeforeOutput | Progress::Output => {
