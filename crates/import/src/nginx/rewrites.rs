@@ -179,15 +179,15 @@ pub(super) fn translate_redirect_with_captures(
     regex_to_path(regex, ignore_case).zip(translate_redirecting_rewrite(&flagged, target, status, scope))
 }
 
-/// Translates a `rewrite` that redirects. If the target uses capture groups, a `replace_path` policy builds
-/// the new path.
+/// Translates a `rewrite` that redirects. If the target has capture groups or a query, a `replace_path` policy builds
+/// the new path and query.
 pub(super) fn translate_redirecting_rewrite(
     regex: &str,
-    target: &str,
+    written: &str,
     status: u16,
     scope: &Scope<'_>,
 ) -> Option<RouteOutcome> {
-    let (target, query) = target.strip_suffix('?').map_or((target, "?{query}"), |target| (target, ""));
+    let (target, query) = written.strip_suffix('?').map_or((written, "?{query}"), |target| (target, ""));
     if let Some(position) = scope.redirect_target(target).filter(|position| !position.contains('?')) {
         return Some(RouteOutcome::redirect(&format!("{position}{query}"), status));
     }
@@ -195,15 +195,21 @@ pub(super) fn translate_redirecting_rewrite(
     let hosts = ["$host", "$http_host", "$server_name"];
     let is_host = |at: usize| hosts.iter().any(|own| target[at..].starts_with(own));
     let end = target.find("://").map_or(0, |start| {
-        let mut signs = target.match_indices(['/', '$']).map(|(at, _)| at).filter(|at| *at > start + 2);
+        let mut signs = target.match_indices(['/', '$', '?']).map(|(at, _)| at).filter(|at| *at > start + 2);
         signs.find(|at| !is_host(*at)).unwrap_or(target.len())
     });
     let origin = if end == 0 { String::new() } else { scope.redirect_target(&target[..end])? };
-    let (regex, with) = (Some(rewrite_regex(regex)?), Some(convert_rewrite_target(&target[end..])?));
-    let rewrite = PolicySpec {
-        replace_path: Some(ReplacePathSpec { regex, with, ..Default::default() }),
-        ..Default::default()
+    let (replace, query) = match target[end..].find('?') {
+        // A relative target that is only a query refers to the client's path.
+        Some(0) if end == 0 => return None,
+        Some(0) => (parse_rewrite_target(regex, &format!("/{}", &written[end..]), true)?, "?{query}"),
+        Some(_) => (parse_rewrite_target(regex, &written[end..], true)?, "?{query}"),
+        None => {
+            let (regex, with) = (Some(rewrite_regex(regex)?), Some(convert_rewrite_target(&target[end..])?));
+            (ReplacePathSpec { regex, with, ..Default::default() }, query)
+        }
     };
+    let rewrite = PolicySpec { replace_path: Some(replace), ..Default::default() };
     let policies = vec![Policy::new("rewrite", rewrite)];
     Some(RouteOutcome { policies, ..RouteOutcome::redirect(&format!("{origin}{{path}}{query}"), status) })
 }

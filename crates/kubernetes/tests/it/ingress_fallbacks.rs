@@ -173,6 +173,7 @@ fn a_server_snippet_rewrites_paths_and_reports_only_the_tuning_that_clients_noti
         rewrite ^/.well-known/finger /index.php/finger last;
         rewrite ^/meta /public.php?service=meta;
         rewrite ^/old/(.*)$ $scheme://$best_http_host/new/$1 permanent;
+        rewrite ^/item/(.*)$ /shop?item=$1? redirect;
         location = /.keys { allow all; access_log off; }
         location ~ /\.(?!well-known).* { deny all; }
     ";
@@ -180,6 +181,12 @@ fn a_server_snippet_rewrites_paths_and_reports_only_the_tuning_that_clients_noti
     assert_eq!(
         cluster.targets(["shop.test/", "shop.test/.keys", "shop.test/a/.git", "shop.test/.well-known/x"]),
         ["old", "404", "403", "old"]
+    );
+    assert_eq!(cluster.matching_route("shop.test/item/7")["redirect"]["to"], "{path}?{query}");
+    let replace = cluster.policy("shop.test/item/7", "replace_path");
+    assert!(
+        replace["with"] == "/shop" && replace["query"] == "item=${1}" && replace["keep_query"] == false,
+        "{replace}"
     );
     assert_eq!(cluster.matching_route("shop.test/.well-known/finger")["follow_redirect"], true);
     assert_eq!(cluster.policy("shop.test/.well-known/finger", "replace_path")["with"], "/index.php/finger");
