@@ -23,7 +23,7 @@ pub(crate) use active::ActiveDocument;
 pub(crate) use backends::{Backend, PortSelector};
 pub(crate) use builder::{PartBuilder, RouteOutcome};
 pub use cache::TranslationCache;
-pub(crate) use inherited::InheritedUdpSplits;
+pub(crate) use inherited::InheritedSplits;
 pub use output::Part;
 pub use patch::patch_between;
 pub use rejections::Rejections;

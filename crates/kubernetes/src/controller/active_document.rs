@@ -9,7 +9,7 @@ use gogate_config::{
 
 use crate::{
     part::{
-        ActiveDocument, InheritedUdpSplits,
+        ActiveDocument, InheritedSplits,
         names::{PREFIX, protection_marker},
     },
     resources::Kind,
@@ -43,19 +43,22 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     (shared_policies, active)
 }
 
-pub(super) fn udp_splits(root: &Node) -> InheritedUdpSplits {
+pub(super) fn stream_splits(root: &Node) -> InheritedSplits {
     let share = |share| StreamShareSpec {
         service: text(share, "service").map(str::to_owned),
         weight: text(share, "weight").and_then(|weight| weight.parse().ok()),
     };
-    let listeners =
-        section(root, "listeners").filter(|(_, listener)| text(listener, "protocol") == Some("udp"));
-    let destinations = listeners.map(|(name, listener)| {
+    let destinations = section(root, "listeners").filter_map(|(name, listener)| {
+        let kind = match text(listener, "protocol")? {
+            "udp" => Kind::UdpRoute,
+            "tcp" if child(listener, "tls").is_none() => Kind::TcpRoute,
+            _ => return None,
+        };
         let split = items(listener, "split").iter().map(share).collect();
         let responses = text(listener, "responses").and_then(|number| number.parse().ok());
-        (name.to_owned(), ListenerSpec { split, responses, ..ListenerSpec::default() })
+        Some((name.to_owned(), (kind, ListenerSpec { split, responses, ..ListenerSpec::default() })))
     });
-    InheritedUdpSplits(destinations.collect())
+    InheritedSplits(destinations.collect())
 }
 
 /// Returns the name of the controller's stored secret to which `key` refers.

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::active_document;
 use crate::{
-    part::{ActiveDocument, InheritedUdpSplits, names::PREFIX},
+    part::{ActiveDocument, InheritedSplits, names::PREFIX},
     resources::endpoints::ZonedAddresses,
 };
 
@@ -178,9 +178,9 @@ impl AdminApi {
         Ok(self.get_yaml("/v1/config").await?.as_ref().map(active_document::read).unwrap_or_default())
     }
 
-    /// Returns the splits of the UDP listeners in the controller's active part.
-    pub async fn udp_splits(&self) -> Result<InheritedUdpSplits, Error> {
-        Ok(self.get_yaml(PART_PATH).await?.as_ref().map(active_document::udp_splits).unwrap_or_default())
+    /// Returns the splits of the TCP and UDP listeners in the controller's active part.
+    pub async fn stream_splits(&self) -> Result<InheritedSplits, Error> {
+        Ok(self.get_yaml(PART_PATH).await?.as_ref().map(active_document::stream_splits).unwrap_or_default())
     }
 
     /// Returns the names of the secrets that the controller has stored.

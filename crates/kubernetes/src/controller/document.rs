@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     part::{
-        InheritedUdpSplits, Part, PartBuilder, Rejections, TranslationCache,
+        InheritedSplits, Part, PartBuilder, Rejections, TranslationCache,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
         patch_between,
     },
@@ -72,8 +72,8 @@ pub(super) struct DocumentSync<'a> {
     /// Is `None` if a later call may have changed the part.
     applied: Option<AppliedPart>,
     cache: TranslationCache,
-    /// Read once per term, and only if some UDPRoutes may not be read.
-    inherited: Option<InheritedUdpSplits>,
+    /// Read once per term, and only if some TCPRoutes or UDPRoutes may not be read.
+    inherited: Option<InheritedSplits>,
     format: u64,
     next_poll: Instant,
     next_reload: Instant,
@@ -136,10 +136,11 @@ impl<'a> DocumentSync<'a> {
         if !self.reload_if_stale().await? && !has_changes {
             return Ok(());
         }
-        if !self.context.store.may_lack_objects(Kind::UdpRoute) {
+        if ![Kind::TcpRoute, Kind::UdpRoute].into_iter().any(|kind| self.context.store.may_lack_objects(kind))
+        {
             self.inherited = None;
         } else if self.inherited.is_none() {
-            self.inherited = Some(self.admin.udp_splits().await?);
+            self.inherited = Some(self.admin.stream_splits().await?);
         }
         for _ in 0..ATTEMPTS_MAX {
             let (Translation { mut part, feedback }, translation_time) = self.translate().await;
@@ -217,6 +218,7 @@ impl<'a> DocumentSync<'a> {
             if let Some(inherited) = &mut self.inherited {
                 let snapshot = store.snapshot.borrow();
                 let builder = PartBuilder::new(&snapshot, self.settings, shared_policies, rejections, None);
+                inherited.0.retain(|_, (kind, _)| store.may_lack_objects(*kind));
                 inherited.restore(&mut translation.part, builder);
             }
             if self.format < 8 {

@@ -1,20 +1,20 @@
-//! Keeps the destinations of UDP listeners while the controller may not read UDPRoutes.
+//! Keeps the destinations of TCP and UDP listeners while the controller may not read TCPRoutes or UDPRoutes.
 //!
-//! A controller that starts without that permission sees no UDPRoute, so its translation would drop the datagrams that the
-//! gateway forwards.
+//! A controller that starts without that permission sees no such route, so its translation would drop the connections and
+//! datagrams that the gateway forwards.
 
 use std::collections::BTreeMap;
 
 use gogate_config::spec::{ListenerSpec, ServiceSpec};
 
 use super::{backends::PortSelector, builder::PartBuilder, output::Part};
-use crate::resources::transport::Transport;
+use crate::resources::{Kind, transport::Transport};
 
-/// The `split` and `responses` that an earlier leader has given to UDP listeners, by the name of the listener.
+/// The `split` and `responses` that an earlier leader has given to each listener, with the kind of the listener's routes.
 #[derive(Default)]
-pub(crate) struct InheritedUdpSplits(pub BTreeMap<String, ListenerSpec>);
+pub(crate) struct InheritedSplits(pub BTreeMap<String, (Kind, ListenerSpec)>);
 
-impl InheritedUdpSplits {
+impl InheritedSplits {
     /// Restores the split of each listener in `part` for which no readable route has had a backend. `builder` must be empty.
     pub fn restore(&mut self, part: &mut Part, builder: PartBuilder<'_>) {
         let has_backend = |name: &String| {
@@ -25,9 +25,15 @@ impl InheritedUdpSplits {
         if self.0.is_empty() {
             return;
         }
-        let backends = all_udp_backends(builder);
-        for (name, inherited) in &self.0 {
-            let Some(listener) = part.document.listeners.get_mut(name) else { continue };
+        let backends = all_stream_backends(builder);
+        for (name, (_, inherited)) in &self.0 {
+            // A port keeps its name when the Gateway changes its protocol from TCP to HTTP or TLS.
+            let listener = part.document.listeners.get_mut(name);
+            let Some(listener) = listener
+                .filter(|own| matches!(own.protocol.as_deref(), Some("tcp" | "udp")) && own.tls.is_none())
+            else {
+                continue;
+            };
             listener.split.clone_from(&inherited.split);
             listener.responses = inherited.responses;
             for share in &mut listener.split {
@@ -44,17 +50,16 @@ impl InheritedUdpSplits {
     }
 }
 
-/// Returns the services that any UDPRoute could use. The name of a service contains a hash, so only generating all names reveals
+/// Returns the services that any TCPRoute or UDPRoute could use. The name of a service contains a hash, so only generating all names reveals
 /// to which Kubernetes Service a name belongs.
-fn all_udp_backends(mut builder: PartBuilder<'_>) -> Part {
+fn all_stream_backends(mut builder: PartBuilder<'_>) -> Part {
     let snapshot = builder.snapshot;
     for (name, service) in &snapshot.services {
-        for port in
-            service.spec.ports.iter().flatten().filter(|port| Transport::of(port) == Some(Transport::Udp))
-        {
+        for port in service.spec.ports.iter().flatten() {
+            let Some(transport) = Transport::of(port) else { continue };
             // A route could not use a backend that fails here either.
             _ = builder
-                .find_backend_for(Transport::Udp, name, PortSelector::Number(port.port))
+                .find_backend_for(transport, name, PortSelector::Number(port.port))
                 .and_then(|backend| builder.add_backend(backend, ServiceSpec::default()));
         }
     }

@@ -42,7 +42,7 @@ fn servers_with_udp_route() -> MockServers {
 }
 
 /// Returns the service to which the only listener of a part forwards.
-fn udp_service(part: &Value) -> Option<&str> {
+fn forwarded_service(part: &Value) -> Option<&str> {
     part["listeners"].as_object()?.values().next()?["split"][0]["service"].as_str()
 }
 
@@ -56,9 +56,9 @@ fn the_controller_starts_without_the_permission_and_serves_udp_routes_once_it_is
     servers.update(|state| state.forbidden.insert("udproutes"));
     let _controller = servers.start_controller();
     servers.wait_until(|state| has_warned(state) && !state.parts.is_empty());
-    assert!(servers.update(|state| udp_service(&state.parts[0]).is_none()));
+    assert!(servers.update(|state| forwarded_service(&state.parts[0]).is_none()));
     servers.update(|state| state.forbidden.clear());
-    servers.wait_until(|state| state.parts.last().and_then(udp_service).is_some());
+    servers.wait_until(|state| state.parts.last().and_then(forwarded_service).is_some());
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn a_revoked_permission_removes_no_udp_route_even_after_a_restart() {
     let controller = servers.start_controller();
     servers.wait_until(|state| !state.parts.is_empty());
     let part = servers.update(|state| state.parts[0].clone());
-    let service = udp_service(&part).unwrap();
+    let service = forwarded_service(&part).unwrap();
     servers.update(|state| state.forbidden.insert("udproutes"));
     servers.wait_until(has_warned);
     // The controller applies its part again when an operator has changed the document.
@@ -84,7 +84,35 @@ fn a_revoked_permission_removes_no_udp_route_even_after_a_restart() {
         state.objects.remove("udproutes");
         state.forbidden.clear();
     });
-    servers.wait_until(|state| state.parts.last().is_some_and(|part| udp_service(part).is_none()));
+    servers.wait_until(|state| state.parts.last().is_some_and(|part| forwarded_service(part).is_none()));
+}
+
+#[test]
+fn a_restart_without_the_permission_for_tcp_routes_keeps_their_backends() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| {
+        for (kind, spec) in [
+            ("gateways", "gatewayClassName: gogate, listeners: [{ name: tcp, protocol: TCP, port: 53 }]"),
+            ("services", "ports: [{ name: tcp, port: 53 }]"),
+            ("tcproutes", "parentRefs: [{ name: dns }], rules: [{ backendRefs: [{ name: dns, port: 53 }] }]"),
+        ] {
+            set_object(
+                state,
+                kind,
+                &format!("metadata: {{ name: dns, namespace: shop }}\nspec: {{ {spec} }}"),
+            );
+        }
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().and_then(forwarded_service).is_some());
+    drop(controller);
+    let applied = servers.update(|state| {
+        state.forbidden.insert("tcproutes");
+        state.parts.len()
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.len() > applied);
+    servers.update(|state| assert_eq!(state.parts[applied], state.parts[applied - 1]));
 }
 
 #[test]
@@ -92,7 +120,7 @@ fn missing_permissions_for_other_optional_kinds_leave_udp_routes_working() {
     let servers = servers_with_udp_route();
     servers.update(|state| state.forbidden.extend(["grpcroutes", "tlsroutes", "tcproutes", "listenersets"]));
     let _controller = servers.start_controller();
-    servers.wait_until(|state| state.parts.last().and_then(udp_service).is_some());
+    servers.wait_until(|state| state.parts.last().and_then(forwarded_service).is_some());
 }
 
 #[test]

@@ -86,6 +86,26 @@ fn the_newest_ingress_lends_its_space_to_a_renewal_in_a_full_store() {
 }
 
 #[test]
+fn the_previous_certificate_of_a_newer_ingress_yields_to_an_older_ingress() {
+    let servers = servers_with_sites(2);
+    let oldest = servers.update(|state| {
+        state.secret_limit = Some((1, 409, "secret-store-full"));
+        state.objects.get_mut("secrets").unwrap().remove(0)
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().is_some_and(|part| certificate_of(part, 1).is_string()));
+    drop(controller);
+    servers.update(|state| {
+        let secrets = state.objects.get_mut("secrets").unwrap();
+        secrets[0]["stringData"]["tls.key"] = json!("typo");
+        secrets.push(oldest);
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().is_some_and(|part| certificate_of(part, 0).is_string()));
+    servers.update(|state| assert!(certificate_of(state.parts.last().unwrap(), 1).is_null()));
+}
+
+#[test]
 fn routes_do_not_wait_for_many_new_secrets_and_no_host_loses_its_certificate_in_a_mass_renewal() {
     const SITES: usize = 120;
     let servers = servers_with_sites(SITES);
