@@ -16,7 +16,7 @@ use super::{
     CliError, Format,
     client::{Call, Client, encode},
     connection::Access,
-    fetch::{fetch, fetch_pages, find},
+    fetch::{execute, fetch, fetch_pages, find},
     output::{Table, not_found, or_dash, report, show, text_or_dash},
 };
 
@@ -150,8 +150,7 @@ impl Ban {
                     eprintln!("warning: there is no ban of exactly {}", target_text(&target));
                 }
                 for id in &ids {
-                    client
-                        .call(&Call::new(Method::DELETE, format!("/v1/bans/{}", encode(id))).once())
+                    execute(client, &Call::new(Method::DELETE, format!("/v1/bans/{}", encode(id))).once())
                         .await?;
                 }
                 report(output, &json!({ "ids": ids, "deleted": !ids.is_empty() }), "")

@@ -8,7 +8,7 @@ use std::{
 use clap::Subcommand;
 use gogate_api as api;
 use http::Method;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
     backup_file::{self, BackupStart},
     client::{Call, Client},
     connection::Access,
-    fetch::{fetch, get, parse},
+    fetch::{execute, fetch, get, parse},
     output::{Table, cell, not_found, or_dash, printable, report, show},
     restore_progress,
 };
@@ -271,7 +271,7 @@ async fn resolve_node_id(client: &Client, node: &str) -> Result<u64, CliError> {
     Err(CliError::Failed(format!("{problem}; the nodes are {}", known.join(", "))))
 }
 
-async fn request_cluster_change<T: DeserializeOwned>(
+async fn request_cluster_change<T: Serialize + DeserializeOwned>(
     client: &Client,
     call: Call,
 ) -> Result<(T, Value), CliError> {
@@ -357,8 +357,7 @@ async fn add_member(client: &Client, output: Format, address: &str, learner: boo
 
 async fn remove_member(client: &Client, id: u64) -> Result<(), CliError> {
     let path = format!("/v1/cluster/members/{id}?timeout={CHANGE_SERVER_TIMEOUT}");
-    client.with_timeout(CHANGE_TIMEOUT).call(&Call::new(Method::DELETE, path)).await?;
-    Ok(())
+    Ok(execute(&client.with_timeout(CHANGE_TIMEOUT), &Call::new(Method::DELETE, path)).await?)
 }
 
 /// Removes the surplus members, highest ordinal first, in the order in which Kubernetes terminates pods.

@@ -15,7 +15,7 @@ use super::{
     connection::Access,
     consumer_import,
     consumer_usage::{CreditOptions, UsageOptions},
-    fetch::{fetch, fetch_pages, find, get},
+    fetch::{execute, fetch, fetch_pages, find, get},
     output::{self, Table, or_dash, report, show, text_or_dash},
 };
 
@@ -203,7 +203,7 @@ impl Consumer {
             Self::Set(settings) => settings.run(client, output).await,
             Self::Delete { name, erase } => {
                 let path = format!("{}{}", consumer_path(&name), if erase { "?erase" } else { "" });
-                client.call(&Call::new(Method::DELETE, path).once()).await?;
+                execute(client, &Call::new(Method::DELETE, path).once()).await?;
                 report(output, &json!({ "name": name, "deleted": true }), "")
             }
             Self::Key(command) => command.run(client, output).await,
@@ -297,9 +297,11 @@ impl KeyCommand {
                         "give the id that `gogate consumer get` shows, or the key's hash with --sha256: {HOW_TO_HASH_A_KEY}"
                     )));
                 };
-                client
-                    .call(&Call::new(Method::DELETE, format!("{}/keys/{id}", consumer_path(&name))).once())
-                    .await?;
+                execute(
+                    client,
+                    &Call::new(Method::DELETE, format!("{}/keys/{id}", consumer_path(&name))).once(),
+                )
+                .await?;
                 report(output, &json!({ "consumer": name, "id": id, "deleted": true }), "")
             }
         }

@@ -15,7 +15,7 @@ use super::{
     CliError, Format,
     client::{Call, Client, encode},
     connection::Access,
-    fetch::{fetch, find},
+    fetch::{execute, fetch, find},
     output::{Table, not_found, or_dash, printable, report, show, text_or_dash},
     trial::{follow_secret_watch, parse_trial_duration},
 };
@@ -104,7 +104,7 @@ impl Secret {
                 show(output, json, || table(vec![secret]))
             }
             Self::Delete { name } => {
-                client.call(&Call::new(Method::DELETE, format!("/v1/secrets/{}", encode(&name)))).await?;
+                execute(client, &Call::new(Method::DELETE, format!("/v1/secrets/{}", encode(&name)))).await?;
                 report(
                     output,
                     &json!({ "name": name, "deleted": true }),

@@ -14,7 +14,7 @@ use super::{
     change::join_names,
     client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
     connection::Access,
-    fetch::fetch,
+    fetch::{execute, fetch},
     output::{Table, or_dash, print_chunk, printable, report, show, stream_item, time_of_day},
     stop::StopSignal,
 };
@@ -188,7 +188,7 @@ impl Service {
             Self::Disable { id, r#for: lasts } => {
                 let body = json!(api::Disabled { r#for: lasts.clone() });
                 let call = Call::new(Method::PUT, disabled_instance_api_path(&id)).json(&body).once();
-                client.call(&call).await?;
+                execute(client, &call).await?;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
                 report(
                     output,
@@ -197,7 +197,7 @@ impl Service {
                 )
             }
             Self::Enable { id } => {
-                client.call(&Call::new(Method::DELETE, disabled_instance_api_path(&id)).once()).await?;
+                execute(client, &Call::new(Method::DELETE, disabled_instance_api_path(&id)).once()).await?;
                 report(output, &json!({ "id": id, "disabled": false }), &format!("{id} is enabled\n"))
             }
             Self::Watch { name } => print_watch_events(client, output, name.as_deref()).await,
@@ -217,12 +217,12 @@ impl Service {
             Self::Deregister { id, epoch, wait: Some(timeout) } => {
                 let (instance, _) =
                     fetch(client, &Call::get(instance_path(&id))).await.map_err(deregistration_error)?;
-                client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
+                execute(client, &call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
                 wait::until_drained(client, output, &instance, timeout).await
             }
             Self::Deregister { id, epoch, wait: None } => {
                 let call = call_with_epoch(Method::DELETE, instance_path(&id), epoch).once();
-                client.call(&call).await.map_err(deregistration_error)?;
+                execute(client, &call).await.map_err(deregistration_error)?;
                 report(output, &json!({ "id": id, "deleted": true }), &format!("{id} is deregistered\n"))
             }
             Self::Heartbeat { id, epoch } => {

@@ -20,7 +20,7 @@ use super::{
     CliError, Format,
     client::{Call, Client},
     connection::Access,
-    fetch::fetch,
+    fetch::{execute, fetch},
     output::{Table, report, show},
 };
 
@@ -84,7 +84,7 @@ impl Site {
                 .inspect(|_| eprintln!("{RETAINED_FILES_NOTE}"))?
             }
             Self::Delete { name } => {
-                patient_client.call(&Call::new(Method::DELETE, site_path(&name, ""))).await?;
+                execute(&patient_client, &Call::new(Method::DELETE, site_path(&name, ""))).await?;
                 eprintln!("the site {name} was deleted");
                 return report(output, &json!({ "name": name, "deleted": true }), "");
             }

@@ -36,11 +36,19 @@ fn the_listed_hosts_of_a_route_share_its_service_its_limit_and_its_name() {
 #[test]
 fn a_port_for_traffic_is_not_taken_for_the_admin_api() {
     let cluster = TestCluster::start(1);
-    for conditions in ["{ path: /other }", "{}"] {
+    let file = cluster.dir.path().join("empty.yaml");
+    std::fs::write(&file, "routes: []\n").unwrap();
+    let apply = ["config", "apply", file.to_str().unwrap()];
+    for (conditions, body) in [("{ path: /other }", "hello"), ("{}", "hello"), ("{}", r#"'{"ok":true}'"#)] {
         cluster
-            .apply(0, &format!("routes: [{{ name: a, match: {conditions}, respond: {{ body: hello }} }}]"));
+            .apply(0, &format!("routes: [{{ name: a, match: {conditions}, respond: {{ body: {body} }} }}]"));
         let web = cluster.web(0).to_string();
-        for arguments in [&["cluster", "status"][..], &["service", "deregister", "a-1"]] {
+        for arguments in [
+            &["cluster", "status"][..],
+            &["service", "deregister", "a-1"],
+            &["secret", "delete", "a"],
+            &apply,
+        ] {
             let (code, _, stderr) = run_cli_against(&web, arguments);
             assert!(code == Some(1) && stderr.contains("not a port for traffic"), "{arguments:?}: {stderr}");
         }
@@ -98,4 +106,21 @@ fn serve_runs_a_gateway_document_and_proxy_runs_a_plain_port() {
         let _node = Program::start(command.stderr(Stdio::null()));
         await_status(address, 200);
     }
+}
+
+#[test]
+fn a_node_without_a_document_reports_that_it_has_no_listener() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("log");
+    let mut command = gogate();
+    command.current_dir(directory.path()).args([
+        "serve",
+        "--set",
+        &format!("admin.listen={}", free_address()),
+    ]);
+    let _node = Program::start(command.stderr(std::fs::File::create(&log).unwrap()));
+    eventually(Duration::from_secs(60), "the node logs the warning", || {
+        let text = std::fs::read_to_string(&log).unwrap();
+        text.contains("has no listener for traffic; run `gogate config apply FILE`").then_some(()).ok_or(text)
+    });
 }
