@@ -87,12 +87,7 @@ impl<'a> ExclusionComparison<'_, 'a> {
 fn shares_target(one: &Route, other: &Route) -> bool {
     match (&one.action, &other.action) {
         (Action::Files(one), Action::Files(other)) => one.source == other.source,
-        _ => {
-            one.action == other.action
-                || one
-                    .responding_services()
-                    .any(|service| other.responding_services().any(|own| own == service))
-        }
+        _ => one.action == other.action || one.shares_application(other),
     }
 }
 

@@ -89,7 +89,7 @@ impl<'t, 'a> RewriteComparison<'t, 'a> {
                 continue;
             }
             let groups =
-                rival.route.responding_services().filter_map(|service| protected.get(service)).flatten();
+                rival.route.responding_applications().filter_map(|service| protected.get(service)).flatten();
             // With equal rewrites, the two routes compete for the same requests, which the comparison of the tables covers.
             for path @ (own, _) in groups.filter(|(other, _)| **other != rewrite).flat_map(|(_, paths)| paths)
             {
@@ -109,7 +109,7 @@ impl<'t, 'a> RewriteComparison<'t, 'a> {
     }
 
     /// Returns the protected paths of the old version, by service and rewrite.
-    fn protected_paths(&self) -> HashMap<&'a String, BTreeMap<PathRewrite<'a>, Vec<ProtectedPath<'t, 'a>>>> {
+    fn protected_paths(&self) -> HashMap<&'a str, BTreeMap<PathRewrite<'a>, Vec<ProtectedPath<'t, 'a>>>> {
         let mut all = HashMap::<_, BTreeMap<_, Vec<_>>>::new();
         for own in self.old.routes.iter().filter(|own| !self.old.protection_of(own).is_open()) {
             // A route that blocks a path protects the service that would otherwise receive its requests.
@@ -123,7 +123,7 @@ impl<'t, 'a> RewriteComparison<'t, 'a> {
             let sender = own.route.refusal().and_then(|_| fallback()).unwrap_or(own).route;
             let rewrite = PathRewrite::of(self.old.document, sender);
             let Some(path) = rewrite.service_path(own.route) else { continue };
-            for service in sender.responding_services() {
+            for service in sender.responding_applications() {
                 all.entry(service).or_default().entry(rewrite).or_default().push((own, path.clone()));
             }
         }
@@ -155,11 +155,7 @@ impl<'t, 'a> RewriteComparison<'t, 'a> {
             self.conditions.may_overlap(both[0], both[1])
                 && !Intersection::by_method(both).into_iter().all(is_taken)
         };
-        let shares_service = own.route.refusal().is_some()
-            || rival
-                .route
-                .responding_services()
-                .any(|service| own.route.responding_services().any(|other| other == service));
+        let shares_service = own.route.refusal().is_some() || rival.route.shares_application(own.route);
         let is_reached = shares_service
             && own.route.name != rival.route.name
             && candidates

@@ -14,6 +14,7 @@ use super::{
     route::Route,
     service::{DnsName, Service},
     split::ShareTarget,
+    subset::declared_name,
 };
 use crate::{address::canonical_address, generated_name::is_generated};
 
@@ -74,7 +75,7 @@ pub fn with_shared_backends<const N: usize>(documents: [&Document; N]) -> [Cow<'
     documents.map(|document| {
         let mut renamed = document.clone();
         for name in renamed.routes.iter_mut().flat_map(service_names) {
-            let Some(service) = document.services.get(name) else { continue };
+            let Some(service) = document.services.get(declared_name(name)) else { continue };
             if let Some(shared) = backends.name_of(service) {
                 renamed.services.entry(shared.clone()).or_insert_with(|| service.clone());
                 name.clone_from(shared);

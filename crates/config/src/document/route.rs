@@ -194,6 +194,16 @@ impl Route {
         self.action.services().chain(self.canary.as_ref().map(|canary| &canary.service))
     }
 
+    /// Returns the declared names of the [responding services](Self::responding_services). The subsets of a service run one application.
+    pub(crate) fn responding_applications(&self) -> impl Iterator<Item = &str> {
+        self.responding_services().map(|service| subset::declared_name(service))
+    }
+
+    /// Returns whether the clients of both routes can receive responses of one application.
+    pub(crate) fn shares_application(&self, other: &Self) -> bool {
+        self.responding_applications().any(|own| other.responding_applications().any(|name| name == own))
+    }
+
     /// Makes the route reject every request that it matches, and removes its policies and mirrors.
     pub fn refuse_all(&mut self) {
         self.action = Action::Unavailable;

@@ -39,7 +39,7 @@ impl DocumentIndex {
             topics.extend(excluding.filter(|topic| self.relations.entries(*topic).next().is_some()));
             // A rewrite on either side can lead to a path that another route protects.
             let rewrites = PathRewrite::of(&change.document, route).changes_paths();
-            let services = route.responding_services().map(|own| Some(own.as_str())).chain([None]);
+            let services = route.responding_applications().map(Some).chain([None]);
             let protecting =
                 services.flat_map(|own| [true, !rewrites].map(|flag| Topic::ProtectedPaths(own, flag).id()));
             topics.extend(protecting.filter(|topic| self.relations.entries(*topic).next().is_some()));

@@ -120,7 +120,7 @@ pub(super) fn path_topic(host: &HostPattern, path: &PathPattern) -> TopicId {
 pub(super) fn exclusion_topics(route: &Route, host: &HostPattern) -> Vec<TopicId> {
     let host = if let HostPattern::Exact(host) = host { Some(host.as_str()) } else { None };
     let is_local = matches!(route.action, Action::Files(_)) || route.responding_services().next().is_none();
-    let services = route.responding_services().map(String::as_str).chain(is_local.then_some(""));
+    let services = route.responding_applications().chain(is_local.then_some(""));
     services.map(|service| Topic::Exclusions(service, host).id()).collect()
 }
 
@@ -182,10 +182,8 @@ impl<'a> RelationFinder<'a> {
                 if is_protected(self.document, route) {
                     topics.push((Topic::Protected(host).id(), 0));
                     let rewrite = PathRewrite::of(self.document, route);
-                    let services = route
-                        .responding_services()
-                        .map(|own| Some(own.as_str()))
-                        .chain(route.refusal().map(|_| None));
+                    let services =
+                        route.responding_applications().map(Some).chain(route.refusal().map(|_| None));
                     let services = services.filter(|_| rewrite.service_path(route).is_some());
                     topics.extend(
                         services.map(|own| (Topic::ProtectedPaths(own, rewrite.changes_paths()).id(), 0)),
@@ -246,7 +244,7 @@ fn add_service_topics(route: &Route, flow: &IdentityFlow<'_>, topics: &mut Vec<(
         topics.extend(flow.headers.iter().map(|header| (Topic::ServiceIdentity(service).id(), hash(header))));
     }
     if let HostPattern::Exact(host) = &route.matches.host {
-        let services = route.responding_services().map(|service| declared_name(service));
+        let services = route.responding_applications();
         topics.extend(services.map(|service| (Topic::ServiceHost(service).id(), hash(host))));
     }
 }

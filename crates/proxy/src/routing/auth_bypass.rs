@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use gogate_config::{
     Problem,
-    document::{Action, Document, HostPattern, PathPattern, PolicyKind, Route},
+    document::{Action, Document, HostPattern, PathPattern, PolicyKind, Route, declared_name},
 };
 use http::{HeaderMap, Method};
 
@@ -83,7 +83,9 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
                 let asked = MatchRequest { host, path, query: None, method, headers: &headers };
                 let LookupResult::Route(other) = index.find(&asked) else { continue };
                 let open = &document.routes[other];
-                let is_same = open.services().any(|service| guard.services().any(|own| own == service));
+                let is_same = open
+                    .services()
+                    .any(|service| guard.services().any(|own| declared_name(own) == declared_name(service)));
                 let is_wider = is_same && matches_superset_of_paths(&open.matches.path, &guard.matches.path);
                 if guarded[other] || !mount.map_or(is_wider, |position| position == other) {
                     continue;
@@ -343,6 +345,14 @@ routes:
             &format!("{guard}  - {{ name: shop, match: {{ host: a.com }}, service: shop }}\n"),
             &[
                 "routes[0]: GET a.com/admin goes to route `shop`, without office (a route with a host comes first: add the same route with `host: a.com`)",
+            ],
+        );
+        assert_warnings(
+            &format!(
+                "{guard}  - {{ name: beta, match: {{ host: a.com }}, service: shop, subset: {{ tag: v2 }} }}\n"
+            ),
+            &[
+                "routes[0]: GET a.com/admin goes to route `beta`, without office (a route with a host comes first: add the same route with `host: a.com`)",
             ],
         );
         // There is no bypass if the other route leads to a different service or is also protected.

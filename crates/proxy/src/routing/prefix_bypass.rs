@@ -4,7 +4,9 @@
 
 use std::collections::HashMap;
 
-use gogate_config::document::{Action, Document, FileSource, HostPattern, PathPattern, PolicyKind, Route};
+use gogate_config::document::{
+    Action, Document, FileSource, HostPattern, PathPattern, PolicyKind, Route, declared_name,
+};
 
 /// Maximum number of public routes that are compared with one protected route.
 const COMPARED_ROUTES_MAX: usize = 100;
@@ -66,7 +68,8 @@ impl<'a> PublicRoutes<'a> {
             return shared.any(|(service, _)| self.fixed_script(service).is_none());
         }
         pairs().any(|(own, other)| {
-            self.fixed_script(own).is_some_and(|script| self.fixed_script(other) == Some(script))
+            declared_name(own) == declared_name(other)
+                || self.fixed_script(own).is_some_and(|script| self.fixed_script(other) == Some(script))
         })
     }
 
