@@ -117,7 +117,7 @@ function view(data, context) {
   // The address stays the same for what is shown already, so nothing else would take the reader there.
   const own = (parameters, text) => Object.assign(link('history', parameters, text), { onclick: () => setTimeout(reveal, 0, 'shown') });
   const back = ({ version, current }) => versions.length > 1 && h('span', { class: 'links' },
-    !current && h('span', { 'data-key': 'back' }, own({ back: version }, 'Roll back…')),
+    !current && h('span', { 'data-key': 'back' }, own({ back: version, part: context.caller().part }, 'Roll back…')),
     version !== versions.at(-1).version && h('span', { 'data-key': 'undo' }, link('configuration', { undo: version }, `Undo only version ${version}…`)));
   return [
     h('div', { role: 'status', id: 'outcome', tabindex: '-1' }, outcome && notice(outcome.level, outcome.message)),
