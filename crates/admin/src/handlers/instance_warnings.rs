@@ -40,14 +40,19 @@ fn foreign_loopback(context: &Context, instance: &Instance, registrant: Option<I
         return None;
     }
     let members = context.cluster.status().members;
-    let machines: BTreeSet<_> = members.iter().map(|member| remote_host(&member.peer)).collect();
-    (machines.len() > 1 || registrant.is_some_and(|client| !client.to_canonical().is_loopback())).then(|| {
+    spans_machines(members.iter().map(|member| member.peer.as_str()), registrant).then(|| {
         format!(
             "`{}` is a loopback address, at which each node reaches only its own machine or container; register an address that \
              all nodes can reach",
             instance.address
         )
     })
+}
+
+/// Returns whether the nodes at `peers` and the registering client are on more than one machine.
+fn spans_machines<'a>(peers: impl Iterator<Item = &'a str>, registrant: Option<IpAddr>) -> bool {
+    peers.map(remote_host).collect::<BTreeSet<_>>().len() > 1
+        || registrant.is_some_and(|client| !client.to_canonical().is_loopback())
 }
 
 fn ignored_weight(context: &Context, instance: &Instance) -> Option<String> {
@@ -62,4 +67,25 @@ fn remote_host(address: &str) -> Option<&str> {
     let is_loopback =
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback());
     (!is_loopback && host != "localhost" && !host.ends_with(".localhost")).then_some(host)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loopback_address_is_foreign_only_if_several_machines_are_involved() {
+        for (peers, registrant, expected) in [
+            (["127.0.0.1:7071", "localhost:7072"], "127.0.0.1", false),
+            (["10.0.0.1:7071", "10.0.0.1:7072"], "::ffff:127.0.0.1", false),
+            (["n1:7071", "n2:7071"], "127.0.0.1", true),
+            (["127.0.0.1:7071", "[::1]:7072"], "10.0.0.9", true),
+        ] {
+            assert_eq!(
+                spans_machines(peers.into_iter(), registrant.parse().ok()),
+                expected,
+                "{peers:?} {registrant}"
+            );
+        }
+    }
 }
