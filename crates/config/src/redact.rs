@@ -7,6 +7,7 @@
 //! time linear in the length of the text.
 
 pub(crate) mod compared;
+mod counterparts;
 pub mod keep;
 mod prefix_index;
 pub mod stand_ins;
@@ -18,6 +19,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 use self::prefix_index::PrefixIndex;
 use super::{
     document::Document,
+    generated_name::is_generated,
     key::{Key, NestedKeys, Secrecy},
     problem::{Place, Report},
     reference_syntax::secret_name,
@@ -132,9 +134,21 @@ fn is_fully_redacted(root: &Node) -> bool {
 pub(super) fn reject_redaction_placeholders(root: &Node, report: &Report) {
     visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, path| {
         if is_redaction_placeholder(node, &shown) {
-            let path = format_key_path(path);
-            let suggestion = "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one";
-            report.add(node.place, &path, format!("`{MARK}` is no secret"), Some(suggestion.into()));
+            let is_inside_route = match path {
+                [PathStep::Key("policies"), PathStep::Key(name), ..] => is_generated(name),
+                _ => matches!(path, [PathStep::Key("routes"), _, PathStep::Key("policies"), ..]),
+            };
+            let suggestion = if is_inside_route {
+                "it is unclear which secret this stands for; change or remove only one route with secrets at a time and copy none of its policies, or write the value, which `gogate config get --secrets` has"
+            } else {
+                "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one"
+            };
+            report.add(
+                node.place,
+                &format_key_path(path),
+                format!("`{MARK}` is no secret"),
+                Some(suggestion.into()),
+            );
         }
     });
 }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | an address as a route's `service` | a service | `ROUTE:service` |
 //! | a policy inside a route's `policies` | a policy | `ROUTE:KEY`, after the policy's first key |
-//! | a rate inside a policy's `rate_limit` | a budget | `ROUTE:KEY:rate`, or `POLICY:own:rate` for a named policy |
+//! | a rate inside a policy's `rate_limit` | a budget | `ROUTE:rate:KEY:PER`, or `POLICY:own:rate` for a named policy |
 //! | a list as a route's `match.host` | a route for each host after the first | `ROUTE:HOST` |
 //!
 //! Users' names cannot contain a colon, so a generated name collides with none of them, and no other entry can refer to it. The cluster

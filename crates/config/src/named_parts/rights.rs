@@ -15,7 +15,8 @@ use super::entries::{DocumentEntry, Entries, with_route_indexes};
 use crate::{
     address::{HostPattern, canonical_address},
     document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
-    generated_name, merge,
+    generated_name::{is_generated, remove_generated_names, written_name},
+    merge,
     problem::Problem,
     reference_syntax::secret_name,
     tokens::PartGrant,
@@ -68,6 +69,8 @@ struct ProposedChange<'a> {
     addresses: HashMap<String, &'a str>,
     /// The headers in which other teams' authentication policies pass the client's identity.
     identities: HashSet<String>,
+    /// The [`nameless_content`] of the caller's entries before the change.
+    own_contents: HashSet<String>,
 }
 
 /// Yields the parent domains, such as `example.com` and `com` for `a.example.com`.
@@ -119,6 +122,25 @@ fn reject_file_references(entry: &DocumentEntry, refusals: &mut PermissionViolat
     }
 }
 
+/// Describes a route, or an entry that a route generates, without the part of its name that depends on its position. Such an entry is
+/// unchanged for the permissions if only its generated name changes.
+fn nameless_content(entry: &DocumentEntry) -> Option<String> {
+    let scope = match entry.section {
+        "routes" => written_name(&entry.name),
+        "policies" | "services" if is_generated(&entry.name) => "",
+        _ => return None,
+    };
+    let mut content = settings_of(entry);
+    content.as_object_mut()?.remove("name");
+    Some(format!("{} {scope} {content}", entry.section))
+}
+
+fn settings_of(entry: &DocumentEntry) -> serde_json::Value {
+    let mut settings = merge::yaml_to_json(&entry.node);
+    remove_generated_names(&mut settings);
+    settings
+}
+
 impl Rights {
     /// Returns the permission violations in `new`. `after` and `document` are the result of applying `new` to
     /// `before`.
@@ -137,9 +159,10 @@ impl Rights {
             document.routes.iter().map(|route| (&*route.name, route)).collect();
         let new: Vec<_> =
             with_route_indexes(new).map(|(index, entry)| (index, entry, entry.long_forms())).collect();
-        let mut policies =
-            new.iter().flat_map(|(.., entries)| entries).filter(|own| own.section == "policies");
-        let has_new_policy = policies.any(|policy| change.is_added_or_changed(policy));
+        let is_new_policy =
+            |own: &DocumentEntry| own.section == "policies" && change.is_added_or_changed(own);
+        let mut named = new.iter().flat_map(|(.., entries)| entries).filter(|own| !is_generated(&own.name));
+        let has_new_named_policy = named.any(is_new_policy);
         let mut problems = Vec::new();
         for (index, written, entries) in &new {
             let mut refusals = PermissionViolations::new();
@@ -151,6 +174,8 @@ impl Rights {
                     "choose another name",
                 ));
             }
+            // A policy inside a route concerns no other route.
+            let has_new_policy = has_new_named_policy || entries.iter().any(is_new_policy);
             for entry in entries {
                 let route = routes.get(&*entry.name).copied().filter(|_| entry.section == "routes");
                 change.check_entry(entry, route, has_new_policy, &mut refusals);
@@ -232,7 +257,11 @@ impl<'a> ProposedChange<'a> {
         let policies = document.policies.iter().filter(|(name, _)| other("policies", name).is_some());
         let kinds = policies.flat_map(|(_, policy)| &policy.kinds);
         let identities = kinds.flat_map(PolicyKind::identity_headers).map(canonical_header_name).collect();
-        Self { limited, part, document, before, after, hosts, domains, addresses, identities }
+        let own = before.values().filter(|entry| entry.owner() == part);
+        let has_short_forms = own.clone().any(|entry| is_generated(&entry.name));
+        let own_contents =
+            own.filter(|_| has_short_forms).filter_map(|entry| nameless_content(entry)).collect();
+        Self { limited, part, document, before, after, hosts, domains, addresses, identities, own_contents }
     }
 
     fn check_entry(
@@ -242,7 +271,8 @@ impl<'a> ProposedChange<'a> {
         has_new_policy: bool,
         refusals: &mut PermissionViolations,
     ) {
-        let is_new = self.is_added_or_changed(entry);
+        let is_new = self.is_added_or_changed(entry)
+            && nameless_content(entry).is_none_or(|own| !self.own_contents.contains(&own));
         if let Some(route) = route.filter(|_| is_new || has_new_policy) {
             self.check_identity_headers(route, refusals);
         }
@@ -258,7 +288,7 @@ impl<'a> ProposedChange<'a> {
 
     fn is_added_or_changed(&self, entry: &DocumentEntry) -> bool {
         let old = self.before.get(&(entry.section, entry.name.as_str()));
-        old.is_none_or(|old| merge::yaml_to_json(&old.node) != merge::yaml_to_json(&entry.node))
+        old.is_none_or(|old| settings_of(old) != settings_of(entry))
     }
 
     fn is_owned_by_caller(&self, section: &str, name: &str) -> bool {
@@ -378,7 +408,7 @@ impl<'a> ProposedChange<'a> {
         // that others registered under that name.
         let may_have_name = match &self.limited.grant.services[..] {
             // No instance can register under a generated name.
-            _ if generated_name::is_generated(&entry.name) => true,
+            _ if is_generated(&entry.name) => true,
             [] => !self.limited.registered.contains(&entry.name),
             granted => granted.iter().any(|pattern| pattern.matches(&entry.name)),
         };

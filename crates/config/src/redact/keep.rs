@@ -9,13 +9,13 @@ use std::{
     collections::{BTreeMap, HashMap},
 };
 
-use super::{DocumentSecrets, MARK, Secrecy, SourceScalar, redact, redacted_form, source_scalars};
+use super::{
+    DocumentSecrets, MARK, Secrecy, SourceScalar, counterparts::counterparts, redact, redacted_form,
+    source_scalars,
+};
 use crate::{
     collect::CollectBTree,
-    document::policy::PolicyKeys,
-    given::child,
     problem::Place,
-    table::Table,
     yaml::{self, Node, Value},
 };
 
@@ -23,7 +23,7 @@ use crate::{
 type SecretsByPlaceholder<'a> = BTreeMap<Place, Option<&'a Node>>;
 
 /// Replaces the placeholders in `text` with the secrets at the same key paths in `current`. List items are
-/// matched by `name`. An unedited copy yields `current` itself, including comments.
+/// matched as in [`counterparts`]. An unedited copy yields `current` itself, including comments.
 #[must_use]
 pub fn keep_secrets<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     match (yaml::joined(text), yaml::joined(current)) {
@@ -88,6 +88,15 @@ pub(super) fn visit_corresponding_scalars<'a>(
     old: Option<&'a Node>,
     visit: &mut impl FnMut(&Node, Option<&'a Node>),
 ) {
+    visit_under_key("", new, old, visit);
+}
+
+fn visit_under_key<'a>(
+    key: &str,
+    new: &Node,
+    old: Option<&'a Node>,
+    visit: &mut impl FnMut(&Node, Option<&'a Node>),
+) {
     match &new.value {
         Value::Scalar { .. } => visit(new, old),
         Value::List(items) => {
@@ -95,13 +104,8 @@ pub(super) fn visit_corresponding_scalars<'a>(
                 Some(Value::List(before)) => before.as_slice(),
                 _ => &[],
             };
-            let (mut before, now) = (group_items_by_name(before), group_items_by_name(items));
-            for item in items {
-                let name = list_item_name(item);
-                // Pair the list item with an old item of the same name, unless the number of items with that
-                // name has changed, which makes the pairing ambiguous.
-                let same = before.get_mut(name).filter(|same| same.1 == now[name].1);
-                visit_corresponding_scalars(item, same.and_then(|same| same.0.next()), visit);
+            for (item, counterpart) in items.iter().zip(counterparts(key, before, items)) {
+                visit_under_key("", item, counterpart, visit);
             }
         }
         Value::Map(pairs) => {
@@ -112,39 +116,17 @@ pub(super) fn visit_corresponding_scalars<'a>(
                 _ => HashMap::new(),
             };
             for (key, value) in pairs {
-                visit_corresponding_scalars(key, None, visit);
-                visit_corresponding_scalars(
+                visit_under_key("", key, None, visit);
+                let name = key.scalar_text();
+                visit_under_key(
+                    name.unwrap_or_default(),
                     value,
-                    key.scalar_text().and_then(|key| before.remove(key)),
+                    name.and_then(|own| before.remove(own)),
                     visit,
                 );
             }
         }
     }
-}
-
-/// Groups list items by name, with the size of each group.
-fn group_items_by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Node>, usize)> {
-    let mut named: HashMap<&str, Vec<&Node>> = HashMap::new();
-    for item in items {
-        named.entry(list_item_name(item)).or_default().push(item);
-    }
-    let counted = |items: Vec<_>| {
-        let count = items.len();
-        (items.into_iter(), count)
-    };
-    named.into_iter().map(|(name, items)| (name, counted(items))).collect()
-}
-
-/// A policy inside a route has no name, and is identified by its first key.
-fn list_item_name(item: &Node) -> &str {
-    let first_key = if let Value::Map(pairs) = &item.value {
-        pairs.first().and_then(|(key, _)| key.scalar_text())
-    } else {
-        None
-    };
-    let kind = first_key.filter(|name| PolicyKeys::keys().iter().any(|key| key.name == *name));
-    child(item, "name").and_then(Node::scalar_text).or(kind).unwrap_or_default()
 }
 
 /// Substitutes secrets for placeholders, in their source form if `as_written` is set and quoted otherwise.

@@ -3,13 +3,14 @@
 //! A caller who could direct a secret to a server of their own could read it. Only administrators may therefore
 //! add a destination.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde_json::{Value, json};
 
 use crate::{
     collect::CollectBTree,
     document::{Document, PolicyKind, Route, SecretReference, Share, declared_name},
+    generated_name::{is_generated, remove_generated_names, written_name},
     merge,
     short_forms::Expansion,
     yaml,
@@ -26,10 +27,12 @@ impl<'a> SecretDestinations<'a> {
     /// `document` must have been parsed from `text`.
     #[must_use]
     pub fn new(text: &str, document: &'a Document) -> Self {
-        let settings = yaml::parse(text)
+        let mut settings = yaml::parse(text)
             .ok()
             .flatten()
             .map_or(Value::Null, |root| merge::yaml_to_json(&Expansion::new(&root).root));
+        let policies = settings.get_mut("policies").and_then(Value::as_object_mut);
+        policies.into_iter().flat_map(|all| all.values_mut()).for_each(remove_generated_names);
         let routes = settings["routes"].as_array().into_iter().flatten();
         let routes =
             routes.filter_map(|route| Some((route["name"].as_str()?.to_owned(), route.clone()))).collect();
@@ -38,20 +41,34 @@ impl<'a> SecretDestinations<'a> {
 
     /// Returns the references that `before` does not have at the same key.
     pub fn added_since(&self, before: &Self) -> impl Iterator<Item = &'a SecretReference> + use<'a> {
-        let identity = |own: &SecretReference| {
-            (own.name.clone(), own.section.clone(), own.entry.clone(), own.keys.clone())
-        };
-        let known: BTreeSet<_> = before.document.secrets.0.iter().map(identity).collect_btree();
-        self.document.secrets.0.iter().filter(move |reference| !known.contains(&identity(reference)))
+        let known: HashSet<_> = before.document.secrets.0.iter().map(|own| before.position(own)).collect();
+        let added = self.document.secrets.0.iter().filter(|own| !known.contains(&self.position(own)));
+        added.collect::<Vec<_>>().into_iter()
     }
 
     /// Returns a reference whose value this document sends somewhere that `before` does not.
     #[must_use]
     pub fn redirected_since(&self, before: &Self) -> Option<&'a SecretReference> {
-        let mut outbound = self.document.secrets.0.iter().filter(|reference| reference.is_outbound);
-        self.added_since(before)
-            .find(|reference| reference.is_outbound)
-            .or_else(|| outbound.find(|reference| !self.of(reference).is_subset(&before.of(reference))))
+        self.added_since(before).find(|reference| reference.is_outbound).or_else(|| {
+            let mut known = HashMap::<_, BTreeSet<_>>::new();
+            for reference in before.document.secrets.0.iter().filter(|own| own.is_outbound) {
+                known.entry(before.position(reference)).or_default().extend(before.of(reference));
+            }
+            let mut outbound = self.document.secrets.0.iter().filter(|reference| reference.is_outbound);
+            outbound.find(|own| known.get(&self.position(own)).is_none_or(|old| !self.of(own).is_subset(old)))
+        })
+    }
+
+    /// Identifies a secret and the key that refers to it. The policies inside the routes of one part count as one entry, because
+    /// their generated names change when a route is renamed or a policy is inserted.
+    fn position(&self, SecretReference { name, section, entry, keys, .. }: &SecretReference) -> String {
+        let route = written_name(entry);
+        let entry = match self.routes.get(route) {
+            Some(route) if section == "policies" && is_generated(entry) => json!({ "part": route["part"] }),
+            _ if section == "routes" => json!(route),
+            _ => json!(entry),
+        };
+        json!([name, section, entry, keys]).to_string()
     }
 
     /// Returns one text for each destination of a secret, made of the settings that select the destination.
@@ -100,7 +117,9 @@ impl<'a> SecretDestinations<'a> {
         let settings = &self.settings["services"][name];
         let host =
             headers.as_object().into_iter().flatten().find(|(name, _)| name.eq_ignore_ascii_case("host"));
-        let common = json!([name, settings["discover"], settings["tls"], host, context]);
+        // No instance can register under a generated name, so only the address selects the destination.
+        let written = Some(name).filter(|name| !is_generated(name));
+        let common = json!([written, settings["discover"], settings["tls"], host, context]);
         let endpoints = self.document.services.get(name).into_iter().flat_map(|service| &service.endpoints);
         let addresses = endpoints.map(|endpoint| endpoint.address.as_str()).chain(["registered instances"]);
         addresses.map(|address| format!("{address} {common}")).collect_btree()

@@ -12,6 +12,8 @@ use crate::{
 };
 
 const HOSTS_MAX: usize = 100;
+/// Maximum length of a setting within the generated name of a budget.
+const SETTING_CHARS_MAX: usize = 40;
 
 /// An entry of the document without short forms.
 pub(crate) struct LongEntry {
@@ -27,6 +29,19 @@ struct Generator<'a> {
     entries: Vec<LongEntry>,
     /// Receives the mistakes, with key paths that begin within the written entry.
     report: &'a Report,
+}
+
+/// Makes repeated names unique by appending a number.
+#[derive(Default)]
+struct NumberedNames(HashMap<String, usize>);
+
+impl NumberedNames {
+    fn take(&mut self, name: String) -> String {
+        match self.0.entry(name.clone()).and_modify(|count| *count += 1).or_insert(1) {
+            1 => name,
+            count => format!("{name}{SEPARATOR}{count}"),
+        }
+    }
 }
 
 /// Returns whether an entry of `section` has a short form.
@@ -60,7 +75,7 @@ pub(crate) fn expand_entry(
         generator.copy_for_hosts(name, &mut node);
     } else {
         // The limits of plans have names with one colon, such as `quota:gold`, so a budget needs two.
-        generator.extract_rate(&format!("{name}{SEPARATOR}own"), &mut node, "");
+        generator.extract_rate(format!("{name}{SEPARATOR}own{SEPARATOR}rate"), &mut node, "");
     }
     generator.entries.insert(0, LongEntry { section, name: name.to_owned(), node, origin: String::new() });
     Some(generator.entries)
@@ -93,15 +108,12 @@ impl Generator<'_> {
 
     fn extract_policies(&mut self, route_name: &str, route: &mut Node) {
         let Some(Node { value: Value::List(policies), .. }) = child_mut(route, "policies") else { return };
-        let mut counts = HashMap::new();
+        let (mut names, mut budgets) = (NumberedNames::default(), budget_names(route_name, policies));
         for (index, policy) in policies.iter_mut().enumerate() {
             let Value::Map(pairs) = &policy.value else { continue };
             let origin = format!(".policies[{index}]");
             let key = shown(pairs.first().and_then(|(key, _)| key.scalar_text()).unwrap_or("policy"));
-            let name = match counts.entry(key.clone()).and_modify(|count| *count += 1).or_insert(1_usize) {
-                1 => format!("{route_name}{SEPARATOR}{key}"),
-                count => format!("{route_name}{SEPARATOR}{key}{SEPARATOR}{count}"),
-            };
+            let name = names.take(format!("{route_name}{SEPARATOR}{key}"));
             let problem = "a policy inside a route belongs to that route alone";
             self.reject_keys(
                 policy,
@@ -111,12 +123,14 @@ impl Generator<'_> {
                 "declare the policy under `policies`",
             );
             let mut node = policy.clone();
-            self.extract_rate(&name, &mut node, &origin);
+            if let Some(budget) = budgets.remove(&index) {
+                self.extract_rate(budget, &mut node, &origin);
+            }
             *policy = self.add("policies", name, node, origin);
         }
     }
 
-    fn extract_rate(&mut self, policy_name: &str, policy: &mut Node, origin: &str) {
+    fn extract_rate(&mut self, name: String, policy: &mut Node, origin: &str) {
         let Some(limit) = child_mut(policy, "rate_limit").filter(|limit| has_rate(limit)) else { return };
         let (origin, mut budget) = (format!("{origin}.rate_limit"), limit.clone());
         let problem =
@@ -131,10 +145,7 @@ impl Generator<'_> {
             let [key, value] = ["on_partition", "share"].map(|text| generated_scalar(text, limit.place));
             pairs.extend(lacks_choice.then_some((key, value)));
         }
-        *limit = mapping_with(
-            "budget",
-            self.add("budgets", format!("{policy_name}{SEPARATOR}rate"), budget, origin),
-        );
+        *limit = mapping_with("budget", self.add("budgets", name, budget, origin));
     }
 
     /// Leaves the first host to `route`, and adds a copy of the route for each further host.
@@ -199,6 +210,29 @@ impl Generator<'_> {
 fn is_address(service: &Node) -> bool {
     let Value::Scalar { text, style } = &service.value else { return false };
     text.contains(':') || (*style == Style::Plain && text.parse::<u16>().is_ok())
+}
+
+/// Returns the name of the budget for each index of a route's `policies` that has a rate. A budget is named after what it counts,
+/// because a name that depended on the position would reset the count whenever another limit is inserted.
+fn budget_names(route_name: &str, policies: &[Node]) -> HashMap<usize, String> {
+    let limits =
+        policies.iter().enumerate().filter_map(|(index, own)| Some((index, child(own, "rate_limit")?)));
+    let mut limits: Vec<_> = limits.filter(|(_, limit)| has_rate(limit)).collect();
+    // Two limits that count the same requests differ in these settings, which therefore decide their numbers.
+    let is_set = |limit, key, value| child(limit, key).and_then(Node::scalar_text) == Some(value);
+    limits.sort_by_key(|(_, limit)| (is_set(*limit, "enforce", "false"), is_set(*limit, "scope", "node")));
+    let mut names = NumberedNames::default();
+    limits.into_iter().map(|(index, limit)| (index, names.take(budget_name(route_name, limit)))).collect()
+}
+
+fn budget_name(route_name: &str, limit: &Node) -> String {
+    let [key, period] = [("key", "global"), ("per", "1s")].map(|(setting, default)| {
+        let text = set_child(limit, setting).and_then(Node::scalar_text).unwrap_or(default);
+        // The name appears in the `RateLimit` header, whereas a claim's name may have any character.
+        let safe = |own: char| if own.is_ascii_alphanumeric() || own == '_' { own } else { '-' };
+        text.chars().take(SETTING_CHARS_MAX).map(safe).collect::<String>()
+    });
+    format!("{route_name}{SEPARATOR}rate{SEPARATOR}{key}{SEPARATOR}{period}")
 }
 
 fn has_rate(limit: &Node) -> bool {

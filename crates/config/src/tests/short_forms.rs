@@ -69,7 +69,7 @@ fn long_form(hosts: &[&str], service: &str, policies: &[Value]) -> Value {
         name += if names.contains(&json!(name)) { "__2" } else { "" };
         document["policies"][&name] = policy.clone();
         if value["rate"].is_number() {
-            let budget = format!("{name}__rate");
+            let budget = "api__rate__client_ip__1s".to_owned();
             document["budgets"][&budget] = value.clone();
             document["budgets"][&budget]["on_partition"] = json!("share");
             document["policies"][&name][key] = json!({ "budget": budget });
@@ -133,7 +133,23 @@ fn a_team_may_use_every_short_form_and_the_stored_text_keeps_them() {
         document.routes.iter().map(|route| &route.name).collect::<Vec<_>>(),
         ["admin", "api", "api:b.test"]
     );
-    assert_eq!(document.budgets["api:rate_limit:rate"].on_partition, OnPartition::Share);
+    assert_eq!(document.budgets["api:rate:global:1s"].on_partition, OnPartition::Share);
+}
+
+#[test]
+fn a_budget_inside_a_route_keeps_its_name_when_other_limits_are_inserted_before_it() {
+    let rates = |limits: &[&str]| {
+        let policies: Vec<_> = limits.iter().map(|own| format!("{{ rate_limit: {{ {own} }} }}")).collect();
+        let text = format!("routes: [{{ name: a, respond: {{}}, policies: [{}] }}]", policies.join(", "));
+        let budgets = check::document(&text).unwrap().budgets;
+        budgets.into_iter().map(|(name, budget)| format!("{name}={}", budget.rate)).collect::<Vec<_>>()
+    };
+    let daily = "rate: 9, per: 24h, key: 'header:X-Team'";
+    assert_eq!(rates(&[daily]), ["a:rate:header-X-Team:24h=9"]);
+    assert_eq!(
+        rates(&["rate: 2, per: 1s, enforce: false", "rate: 1", daily]),
+        ["a:rate:global:1s=1", "a:rate:global:1s:2=2", "a:rate:header-X-Team:24h=9"]
+    );
 }
 
 #[test]
@@ -220,6 +236,173 @@ fn the_secret_of_a_policy_inside_a_route_is_redacted_restored_and_compared() {
     assert!(difference.contains("rate: 6") && !difference.contains(SECRET), "{difference}");
 }
 
+/// Writes routes such as `api a 1`, which has the name `api`, the host `a.test`, the address `b1:80`, and a secret.
+fn routes_with_secrets(routes: &str, secrets: [&str; 2]) -> String {
+    let route = |(route, secret): (&str, &str)| {
+        let [name, host, backend] = route.split(' ').collect::<Vec<_>>()[..] else { panic!("{route}") };
+        let policy = format!("{{ request_headers: {{ set: {{ Authorization: \"{secret}\" }} }} }}");
+        format!(
+            "  - {{ name: {name}, match: {{ host: {host}.test }}, service: b{backend}:80, policies: [{policy}] }}\n"
+        )
+    };
+    format!("routes:\n{}", routes.split(", ").zip(secrets).map(route).collect::<String>())
+}
+
+#[test]
+fn a_redacted_secret_follows_its_route_or_is_not_restored() {
+    let current = routes_with_secrets("r a 1, s b 2", ["of-r", "of-s"]);
+    for (edited, expected) in [
+        ("new a 1, s b 2", ["of-r", "of-s"]),
+        ("new c 1, s b 2", ["***", "of-s"]),
+        ("new a 2, s b 2", ["***", "of-s"]),
+        ("s b 2, r c 3", ["of-s", "of-r"]),
+        ("s b 2", ["of-s", ""]),
+        ("s b 2, new c 3", ["of-s", "***"]),
+        ("s a 1, r b 2", ["***", "***"]),
+        ("r b 1, s a 2", ["***", "***"]),
+        ("r b 2", ["***", ""]),
+        ("r a 2", ["***", ""]),
+        ("r c 1", ["***", ""]),
+    ] {
+        let text = routes_with_secrets(edited, ["***"; 2]);
+        assert_eq!(keep_secrets(&text, &current), routes_with_secrets(edited, expected), "{edited}");
+    }
+    let refusal = messages(&routes_with_secrets("r b 2", ["***"; 2])).concat();
+    assert!(refusal.contains("only one route with secrets at a time"), "{refusal}");
+}
+
+#[test]
+fn a_redacted_route_cannot_pass_for_a_removed_route() {
+    let key =
+        |hash: &str| format!("policies: [{{ api_key: {{ keys: [{{ name: ann, sha256: \"{hash}\" }}] }} }}]");
+    let token = |value: &str| format!("match: {{ headers: {{ X-Token: \"{value}\" }} }}");
+    let (old, new, hidden) = (key("aa11"), key("bb22"), key("***"));
+    for (removed, other, edited) in [
+        (
+            format!("listeners: [int], {old}"),
+            format!("listeners: [web], {new}"),
+            format!("name: r, listeners: [web], {hidden}"),
+        ),
+        (
+            old.clone(),
+            format!("match: {{ host: staging }}, timeout: 1s, {new}"),
+            format!("name: r, timeout: 1s, {hidden}"),
+        ),
+        (format!("{}, {old}", token("of-r")), token("of-s"), format!("name: s, {}, {hidden}", token("***"))),
+    ] {
+        let current = format!(
+            "routes: [{{ name: r, service: 'a:80', {removed} }}, {{ name: s, service: 'a:80', {other} }}]"
+        );
+        let edited = format!("routes: [{{ service: 'a:80', {edited} }}]");
+        assert_eq!(keep_secrets(&edited, &current), edited);
+    }
+}
+
+#[test]
+fn redacted_routes_survive_sorted_keys_and_other_settings_and_a_diff_shows_their_rotated_secrets() {
+    let current = routes_with_secrets("r a 1, s b 2", ["of-r", "of-s"]);
+    let edit = |text: &str| text.replace("service:", "timeout: 1s, service:");
+    assert_eq!(keep_secrets(&edit(&redact(&current)), &current), edit(&current));
+    let patch = |text: &str| text.replace("a.test", "c.test").replace("name: s", "part: shop, name: s");
+    assert_eq!(keep_secrets(&patch(&redact(&current)), &current), patch(&current));
+
+    let route = |first: &str, second: &str| {
+        format!("routes: [{{ name: a, policies: [{{ jwt: {{ {first} }} }}, {{ jwt: {{ {second} }} }}] }}]")
+    };
+    let current = route("secret: one, issuer: a", "secret: two, issuer: b");
+    let sorted = route("issuer: a, secret: '***'", "issuer: b, secret: '***'");
+    assert_eq!(keep_secrets(&sorted, &current), route("issuer: a, secret: one", "issuer: b, secret: two"));
+    let rotated = route("secret: three, issuer: a", "secret: four, issuer: b");
+    assert_eq!(diff_documents(("old", &current), ("new", &rotated)).unwrap().matches("(changed)").count(), 2);
+}
+
+#[test]
+fn a_redacted_policy_that_is_copied_to_another_route_does_not_get_the_secret_of_that_route() {
+    let routes = |issuer: &str, [first, second]: [&str; 2]| {
+        let jwt = |issuer: &str, secret: &str| {
+            format!("policies: [{{ jwt: {{ issuer: {issuer}, secret: \"{secret}\" }} }}]")
+        };
+        format!("routes: [{{ name: r, {} }}, {{ name: s, {} }}]", jwt("staff", first), jwt(issuer, second))
+    };
+    let current = routes("partner", ["of-r", "of-s"]);
+    assert_eq!(keep_secrets(&routes("other", ["***"; 2]), &current), routes("other", ["of-r", "of-s"]));
+    assert_eq!(keep_secrets(&routes("staff", ["***"; 2]), &current), routes("staff", ["of-r", "***"]));
+}
+
+#[test]
+fn a_redacted_secret_follows_its_policy_or_is_not_restored() {
+    let route = |policies: &[(&str, &str)]| {
+        let jwt = |(issuer, secret): &(&str, &str)| {
+            format!("{{ jwt: {{ issuer: {issuer}, secret: \"{secret}\" }} }}")
+        };
+        format!(
+            "routes: [{{ name: a, policies: [{}] }}]",
+            policies.iter().map(jwt).collect::<Vec<_>>().join(", ")
+        )
+    };
+    let current = route(&[("a", "of-a"), ("b", "of-b")]);
+    for expected in [
+        &[("b", "of-b"), ("a", "of-a")][..],
+        &[("b", "of-b")],
+        &[("c", "of-b"), ("a", "of-a")],
+        &[("c", "***")],
+        &[("c", "***"), ("d", "***")],
+    ] {
+        let edited: Vec<_> = expected.iter().map(|(issuer, _)| (*issuer, "***")).collect();
+        assert_eq!(keep_secrets(&route(&edited), &current), route(expected));
+    }
+}
+
+#[test]
+fn a_team_keeps_what_an_administrator_has_written_when_generated_names_change() {
+    let part = |name: &str, hosts: &str, file: &str| {
+        let policy = format!("{{ basic_auth: {{ users_file: {file} }}, rate_limit: {{ rate: 5 }} }}");
+        format!(
+            "routes: [{{ name: {name}, match: {{ host: [{hosts}], path: /a }}, service: 10.0.0.9:7070, policies: [{policy}] }}]"
+        )
+    };
+    let is_allowed = |written: String, edited: String| {
+        let (text, _) = replace_part(PLATFORM, "shop", &written, &Rights::All).unwrap().unwrap();
+        replace_part(&text, "shop", &edited, &team_rights()).is_ok()
+    };
+    assert!(is_allowed(part("a", "a.test", "/users"), part("b", "a.test", "/users")));
+    assert!(!is_allowed(part("a", "a.test", "/users"), part("b", "a.test", "/other")));
+    let with_header = |value: &str, other: &str| {
+        let granted =
+            format!("service: search, policies: [{{ request_headers: {{ set: {{ X-User: {value} }} }} }}]");
+        let other = format!(
+            "name: {other}, match: {{ host: b.test }}, respond: {{}}, policies: [{{ compress: {{}} }}]"
+        );
+        format!("routes: [{{ name: a, match: {{ host: a.test }}, {granted} }}, {{ {other} }}]")
+    };
+    assert!(is_allowed(with_header("ann", "b"), with_header("ann", "c")));
+    assert!(!is_allowed(with_header("ann", "b"), with_header("root", "b")));
+    assert!(is_allowed(part("a", "a.test, admin.test", "/users"), part("a", "admin.test", "/users")));
+    let granted = part("a", "admin.test", "/users");
+    assert!(is_allowed(
+        granted.clone(),
+        granted.replace("basic_auth: { users_file: /users }", "compress: {}")
+    ));
+    assert!(!is_allowed(part("a", "a.test, b.test", "/users"), part("a", "admin.test", "/users")));
+}
+
+#[test]
+fn a_changed_generated_name_is_no_new_destination_of_a_stored_secret() {
+    let text = "routes: [{ name: a, service: 10.0.0.5:80, policies: [{ request_headers: { set: { X-Key: '${secret:key}' } } }] }]";
+    for (from, to, is_redirected) in [
+        ("name: a", "name: b", false),
+        ("policies: [", "policies: [{ request_headers: { remove: [X-Debug] } }, ", false),
+        ("name: a", "name: b, part: shop", true),
+        ("name: a, service: 10.0.0.5", "name: b, service: 10.0.0.6", true),
+    ] {
+        let edited = text.replace(from, to);
+        let documents = [text, &edited].map(|text| check::document(text).unwrap());
+        let before = SecretDestinations::new(text, &documents[0]);
+        let redirected = SecretDestinations::new(&edited, &documents[1]).redirected_since(&before);
+        assert_eq!(redirected.is_some(), is_redirected, "{to}");
+    }
+}
+
 #[test]
 fn a_new_address_is_a_new_destination_of_a_stored_secret() {
     let text = "routes: [{ name: a, service: 10.0.0.5:80, policies: [{ request_headers: { set: { X-Key: '${secret:key}' } } }] }]";
@@ -280,6 +463,8 @@ fn an_address_is_related_to_every_way_of_naming_its_backend() {
     for (protected, public) in [
         ("service: a:80", "service: b:80"),
         ("service: found", "service: c:80"),
+        ("service: a:80", "service: app, subset: { tag: v2 }"),
+        ("service: found, subset: { tag: v1 }", "service: found"),
         ("service: a:80", "files: { root: /srv, fallback_service: app }"),
         ("service: app", "files: { root: /srv, fallback_service: app }"),
     ] {

@@ -142,7 +142,7 @@ fn describe(result: &ReplayResult<'_>, canaries: &BTreeMap<&str, String>) -> api
             };
             services.sort_unstable();
             api::RequestHandling {
-                route: Some(route.name.clone()),
+                route: Some(gogate_config::written_name(&route.name).to_owned()),
                 service: (!services.is_empty()).then(|| services.join(", ")),
                 status: route.action.status().map(u32::from),
                 authenticated: *is_authenticated,
