@@ -12,7 +12,7 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 
-# Together, the jobs run every step of `.ci/run` and of `.ci/run system`. tests/it/tidy.rs checks that none is missing.
+# Together, the jobs run every step of `.ci/run` and of `.ci/run system`. tests/it/project/tidy.rs checks that none is missing.
 jobs:
   tests:
     runs-on: ubuntu-24.04

@@ -1,8 +1,13 @@
 //! Tests the CLI's output and exit codes, and the `gogate dev` cluster.
 
+mod bad_input;
+mod cluster_view;
+mod command_reference;
 mod contexts;
 mod first_hour;
 mod formats;
+mod instance_waits;
+mod proxy_command;
 mod resources;
 mod shell;
 

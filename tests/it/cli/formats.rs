@@ -10,11 +10,8 @@ use std::{
 
 use serde_json::Value;
 
-use super::shell::Shell;
-use crate::{
-    command_reference::subcommands,
-    harness::{Program, TestCluster, TestService, eventually, free_address},
-};
+use super::{command_reference::subcommands, shell::Shell};
+use crate::harness::{Program, TestCluster, TestService, eventually, free_address};
 
 const DOCUMENT: &str = "
 plans: { free: { quota: 10 } }

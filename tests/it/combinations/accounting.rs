@@ -15,7 +15,7 @@ use super::{
     site::{CONSUMER_ROUTE, Site, USERS},
     visit::{Report, Sent, Violation, Visit, get},
 };
-use crate::{harness, upstream::TIMEOUT};
+use crate::harness::{self, upstream::TIMEOUT};
 
 /// A refund that arrives after its usage was reported pays for a later request. This many requests use up such refunds.
 const SETTLING_REQUESTS: usize = 16;

@@ -18,7 +18,7 @@ use tokio_rustls::{
 };
 
 use super::site::{Site, host_of};
-use crate::{http3::Http3Client, upstream::TIMEOUT};
+use crate::{harness::upstream::TIMEOUT, traffic::http3::Http3Client};
 
 type RequestBody = BoxBody<Bytes, Infallible>;
 type Error = Box<dyn std::error::Error>;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use gogate_proto::extensions::ext_proc::processing_request::Request;
 
-use crate::extensions::server::{self, Answer};
+use crate::routes::extensions::server::{self, Answer};
 
 /// Starts an authorization service that accepts the user named in `X-Ticket`.
 pub fn start_authorizer() -> SocketAddr {

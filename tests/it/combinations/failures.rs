@@ -16,8 +16,8 @@ use super::{
     wire::{ClientEnd, Kind, ServiceEnd},
 };
 use crate::{
-    consumers::{await_usage, cli, new_key, request},
     harness::{self, TestCluster, free_address},
+    metering::consumers::{await_usage, cli, new_key, request},
 };
 
 /// Each case repeats its request, because an endpoint is ejected only after consecutive failures.

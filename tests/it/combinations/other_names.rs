@@ -7,7 +7,7 @@ use super::{
     site::{Site, USERS, host_of, route_entry},
     visit::{STRANGER, Visit, get},
 };
-use crate::files::write_files;
+use crate::content::files::write_files;
 
 /// Each action with the one path that its protected route matches, and with the other names of that file.
 const NAMES: [(&str, &str, &[&str]); 4] = [

@@ -172,7 +172,7 @@ samples!(ACTIONS, samples_of_action, Action {
         forwards("php", "files: { root: '$FILES/scripts', php: fpm }"),
         forwards("file-or-service", "files: { root: '$FILES/scripts', fallback_service: app }"),
     ],
-    // The requests of this test name no model, so the action refuses them. `crate::models` tests it with other features.
+    // The requests of this test name no model, so the action refuses them. `crate::metering::models` tests it with other features.
     Models(_) => [Sample { refunds_requests: true, ..route("models", "models: { fast: [{ service: app }] }") }],
     // A document cannot specify this action.
     ; Unavailable

@@ -13,7 +13,7 @@ use hyper::{body::Incoming, server::conn, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use parking_lot::Mutex;
 
-use crate::fastcgi::application::{self, CgiRequest};
+use crate::content::fastcgi::application::{self, CgiRequest};
 
 /// The name under which a response that is not personal is made.
 pub const ANYBODY: &str = "anybody";
@@ -177,7 +177,7 @@ impl Services {
             return response.header(header::CONTENT_TYPE, "text/plain").body(body);
         }
         // A forwarded token takes precedence, so that another user's token shows as another user's page.
-        let subject = text(&head.headers, "x-id-token").map(crate::oidc_provider::subject_of);
+        let subject = text(&head.headers, "x-id-token").map(crate::harness::oidc_provider::subject_of);
         let verified = subject.as_deref().or(text(&head.headers, "x-user"));
         let by_cookie = text(&head.headers, "cookie").and_then(|cookie| cookie.strip_prefix("user="));
         let (user, cache_control, vary) = match resource {

@@ -15,11 +15,9 @@ use super::{
     service::{Role, Services, content},
 };
 use crate::{
-    certificates::Authority,
-    harness::{self, TestCluster, free_address},
-    jwt::SECRET,
-    oidc_provider::Provider,
-    upstream::yaml,
+    admin::certificates::Authority,
+    authentication::jwt::SECRET,
+    harness::{self, TestCluster, free_address, oidc_provider::Provider, upstream::yaml},
 };
 
 pub const USERS: [&str; 2] = ["ada", "bob"];

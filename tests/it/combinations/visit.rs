@@ -17,7 +17,7 @@ use super::{
     service::{ANYBODY, Received},
     site::{Site, USERS, WRITE_ROUTE, host_of, key_of},
 };
-use crate::jwt::{hs256_token, unix_time_after};
+use crate::authentication::jwt::{hs256_token, unix_time_after};
 
 pub const STRANGER: &str = "stranger";
 /// A user always sends the same token, because the cache keeps the responses for different tokens apart.

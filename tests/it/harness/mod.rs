@@ -3,12 +3,17 @@
 //! The harness uses no fixed ports and does not rely on sleeps. Processes end with their test, and a failing
 //! test prints the logs of its nodes.
 
+pub(crate) mod acme_server;
 mod client;
 mod cluster;
 pub mod engine;
 mod events;
+pub(crate) mod guarded;
+pub(crate) mod oidc_provider;
 pub mod openapi;
+pub(crate) mod paced;
 mod service;
+pub(crate) mod upstream;
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,9 @@
 //! Tests of document validation and its exact error messages.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use super::{
     super::{
@@ -223,15 +226,19 @@ fn the_example_has_every_section() {
 #[test]
 fn every_key_appears_in_an_integration_test() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it");
-    let entries = |directory: &Path| -> Vec<_> {
-        std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
+    let entries = |path: PathBuf| -> Vec<_> {
+        match std::fs::read_dir(&path) {
+            Ok(directory) => directory.map(|entry| entry.unwrap().path()).collect(),
+            Err(_) => vec![path],
+        }
     };
-    // Skip the harness and the mock upstream, because their struct fields would be mistaken for configuration keys.
-    let tests = entries(folder.as_ref())
+    // Skip the harness, because its struct fields would be mistaken for configuration keys.
+    let tests = entries(folder.into())
         .into_iter()
         .filter(|path| !path.ends_with("harness"))
-        .flat_map(|path| if path.is_dir() { entries(&path) } else { vec![path] })
-        .filter(|path| path.extension().is_some_and(|rs| rs == "rs") && !path.ends_with("upstream.rs"));
+        .flat_map(entries)
+        .flat_map(entries)
+        .filter(|path| path.extension().is_some_and(|rs| rs == "rs"));
     // A test may write its document as JSON, with a quote before each colon.
     let mut texts: Vec<_> =
         tests.map(|path| std::fs::read_to_string(path).unwrap().replace("\":", ":")).collect();

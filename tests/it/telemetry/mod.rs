@@ -1,0 +1,5 @@
+//! Tests the access log, metrics and traces.
+
+mod access_log;
+pub(crate) mod metrics;
+mod traces;
