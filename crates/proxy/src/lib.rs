@@ -84,7 +84,7 @@ use self::{
         ports::UdpPorts,
         thread::{Command, WorkerHandle},
     },
-    exchange::{server::NodeState, stream_loops::OpenHellos},
+    exchange::{admission::stream_loops::OpenHellos, server::NodeState},
     policy::{PasswordVerifier, refresher::FileRefresher},
     routing::tickets::SharedTicketKeys,
     upstream::health::{Prober, snapshot::HealthSnapshot},
@@ -94,15 +94,15 @@ use crate::reloading::{ReloadProblem, ReloadStatus};
 pub use self::{
     cache::purge::Purge,
     exchange::{
-        explain::{Explanation, split_shares},
-        response_ids::ResponseIdKey,
+        lookup::explain::{Explanation, split_shares},
+        stages::models::response_ids::ResponseIdKey,
     },
     files::{site::ServedSite, sources::FileSources},
     limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, client_rates::ClientRates},
     listeners::{PublishError, Reserved},
     policy::{oidc, plan_period_unit, plan_quota, steps_in_execution_order},
-    routing::action::canary::CanarySplit,
     routing::{
+        action::canary::CanarySplit,
         auth_bypass::find_auth_bypasses,
         certificate_store::{CertificateStore, OnDemandRequest},
         compile_error::CompileError,
@@ -112,12 +112,12 @@ pub use self::{
         table::RoutingTable,
         tickets::{LIFETIME as TICKET_LIFETIME, TicketKeys},
     },
-    upstream::plan::ReleaseIdentity,
     upstream::{
         backends::{Backend, Backends, ServiceView},
         forbidden::ForbiddenAddresses,
         health::http2::check_grpc_health,
         names::{Names, ResolvedAddress},
+        plan::ReleaseIdentity,
     },
 };
 

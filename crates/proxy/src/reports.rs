@@ -30,12 +30,12 @@ use super::{
         thread::{Command, WorkerHandle},
         udp::overflows::Overflows,
     },
-    exchange::{
-        explain::explain,
-        find_listener::{BoundListener, find_listener_for_url},
-    },
     listeners::listener_key,
     upstream::{backends, health::usability::check_connections},
+};
+use crate::exchange::lookup::{
+    explain::explain,
+    find_listener::{BoundListener, find_listener_for_url},
 };
 
 /// Timeout for a query whose result is still useful without the reply of a stalled worker.

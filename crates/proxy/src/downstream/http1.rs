@@ -40,14 +40,16 @@ use crate::{
         sendfile::send_file_response,
     },
     exchange::{
+        actions::{
+            upgrade::{self, Tunnel},
+            write_batching::yield_to_ready_tasks,
+        },
+        body::response::ResponseBody,
         client::Client,
-        early_rejection,
+        input::reader::{ClientBody, Reader},
         pipeline::{free_request_head, respond},
-        reader::{ClientBody, Reader},
-        response_body::ResponseBody,
+        record::early_rejection,
         server::Server,
-        upgrade::{self, Tunnel},
-        write_batching::yield_to_ready_tasks,
     },
 };
 

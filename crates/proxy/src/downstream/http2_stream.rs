@@ -29,11 +29,10 @@ use crate::{
         },
     },
     exchange::{
+        actions::upgrade::{self, Tunnel},
+        body::response::ResponseBody,
         client::Client,
-        reader::ClientBody,
-        response_body::ResponseBody,
-        stream::ClientStream,
-        upgrade::{self, Tunnel},
+        input::{reader::ClientBody, stream::ClientStream},
     },
 };
 

@@ -44,7 +44,7 @@ use crate::{
         permit::{Listener, Permit},
         tcp, tls,
     },
-    exchange::{client::Client, early_rejection, server::Server},
+    exchange::{client::Client, record::early_rejection, server::Server},
     routing::{listener::CompiledListener, view::View},
 };
 

@@ -22,8 +22,8 @@ use http_body::{Body, Frame};
 use crate::{
     downstream::linger::Linger,
     exchange::{
-        client::Client, early_rejection, pipeline, reader::ClientBody, response::ClientResponse,
-        response_body::ResponseBody,
+        body::response::ResponseBody, client::Client, input::reader::ClientBody, pipeline,
+        record::early_rejection, response::ClientResponse,
     },
 };
 

@@ -5,7 +5,7 @@ use std::{future::poll_fn, rc::Rc};
 use gogate_http::net::socket;
 use tokio::net::TcpStream;
 
-use crate::exchange::{client::Client, response_body::ResponseBody};
+use crate::exchange::{body::response::ResponseBody, client::Client};
 
 /// Writes `head` and the file of `body`. Returns `None` if the response was not sent completely.
 pub(super) async fn send_file_response(

@@ -17,11 +17,13 @@ use gogate_telemetry::{clock::wall_clock_ms, failures::FailedRequest};
 use crate::{
     downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit},
     exchange::{
-        bans::until_banned,
+        actions::waiting::{WaitingRequest, address_key},
+        admission::{
+            bans::until_banned,
+            stream_loops::{OpenHello, StreamOrigin},
+        },
+        record::stream::StreamLogRecord,
         server::Server,
-        stream_loops::{OpenHello, StreamOrigin},
-        stream_record::StreamLogRecord,
-        waiting::{WaitingRequest, address_key},
     },
     routing::{
         listener::{CompiledListener, Destination},

@@ -43,7 +43,7 @@ use crate::{
         },
     },
     exchange::{
-        bans::BanWatch,
+        admission::bans::BanWatch,
         server::{NodeState, Server},
     },
     upstream::backends::ENDPOINT_METRIC_SERIES_MAX,

@@ -17,7 +17,7 @@ use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{self, Connection, ServerConnection, server::Acceptor};
 
 use crate::{
-    exchange::early_rejection,
+    exchange::record::early_rejection,
     routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
 };
 

@@ -11,11 +11,13 @@ use gogate_http::{
 };
 use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
+use super::{
+    body::grpc_web::GrpcWeb,
+    lookup::find_route::request_host,
+    record::{redirect_loops::UrlHash, request_summary::Target},
+};
 use crate::{
-    exchange::{
-        client::Client, find_route::request_host, grpc_web::GrpcWeb, record::Record, redirect_loops::UrlHash,
-        request_summary::Target,
-    },
+    exchange::{client::Client, record::Record},
     policy::{ResponsePolicies, ShareEdits},
     routing::view::View,
 };

@@ -5,13 +5,17 @@ use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll};
 use gogate_http::{framing::local_body::LocalBody, head::headers, worker::error::ProxyError};
 use http::request::Parts;
 
+use super::{
+    actions::{self, upgrade},
+    admission::{bans, memory},
+    input::reader::ClientBody,
+    lookup::{automatic_https, find_route, login, protected_resource},
+    reroute::internal_redirect,
+};
 use crate::{
     exchange::{
-        action, automatic_https, bans,
         client::Client,
         context::RequestContext,
-        find_route, internal_redirect, login, memory_admission, protected_resource,
-        reader::ClientBody,
         reply::Reply,
         response::ClientResponse,
         routed::RoutedRequest,
@@ -32,7 +36,6 @@ use crate::{
             traffic_split::TrafficSplit,
         },
         state::Exchange,
-        upgrade,
     },
     policy::recovery,
     routing::view::View,
@@ -54,7 +57,7 @@ macro_rules! stages {
                     return Box::pin(stage.run(exchange, Next { position, start }));
                 }
             )*
-            Box::pin(action::perform(exchange))
+            Box::pin(actions::perform(exchange))
         }
     };
 }
@@ -114,7 +117,7 @@ pub(crate) async fn respond(
         // error, because the client would treat any 2xx as an open WebSocket (RFC 8441, section 5).
         reply = Err(ProxyError::UpstreamMalformed);
     }
-    if reply.as_ref().is_ok_and(|reply| memory_admission::refuses_download(parts, reply)) {
+    if reply.as_ref().is_ok_and(|reply| memory::refuses_download(parts, reply)) {
         reply = Err(ProxyError::OutOfMemory);
     }
     context.respond(client, reply, parts)
@@ -146,7 +149,7 @@ async fn run_request_pipeline(
         return Ok(Reply::generated(protected_resource::respond(metadata, parts).map(LocalBody::Full)));
     }
     let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
-    if memory_admission::refuses_route(request.route, view) {
+    if memory::refuses_route(request.route, view) {
         return Err(ProxyError::OutOfMemory);
     }
     if internal_redirect::may_happen(&request, client, view) {
@@ -155,7 +158,7 @@ async fn run_request_pipeline(
     }
     login::prepare_request_headers(&mut request, client, view, parts, context)?;
     let exchange = &mut Exchange::new(client, view, parts, request, body, context);
-    if has_stages(exchange) { start(0, exchange).await } else { action::perform(exchange).await }
+    if has_stages(exchange) { start(0, exchange).await } else { actions::perform(exchange).await }
 }
 
 /// Refuses a request that no route may receive.
@@ -165,7 +168,7 @@ fn check_client(
     parts: &Parts,
     context: &mut RequestContext,
 ) -> Result<(), ProxyError> {
-    if memory_admission::refuses_request(parts) {
+    if memory::refuses_request(parts) {
         return Err(ProxyError::OutOfMemory);
     }
     if bans::is_address_banned(client, view, parts, &mut context.record) {

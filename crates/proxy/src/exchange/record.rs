@@ -4,6 +4,16 @@
 //! body. A request that opens a long-lived stream is counted when the stream begins. Log fields are allocated
 //! only if the request is logged or traced.
 
+pub(crate) mod early_rejection;
+pub(crate) mod logged_headers;
+pub(crate) mod model_call;
+pub(crate) mod provenance;
+pub(crate) mod redirect_loops;
+pub(crate) mod request_summary;
+pub(crate) mod settlement;
+pub(crate) mod stream;
+pub(crate) mod trace;
+
 use std::{
     cell::{Cell, OnceCell, RefCell},
     net::IpAddr,
@@ -33,16 +43,16 @@ use gogate_telemetry::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
 
+use super::record::{
+    logged_headers,
+    model_call::ModelCall,
+    provenance::Responder,
+    request_summary::{RequestSummary, Target},
+    settlement::{OpenRequest, Settlement},
+    trace::{self, PolicySpan, Trace},
+};
 use crate::{
-    exchange::{
-        client::Client,
-        logged_headers,
-        model_call::ModelCall,
-        provenance::Responder,
-        request_summary::{RequestSummary, Target},
-        settlement::{OpenRequest, Settlement},
-        trace::{self, PolicySpan, Trace},
-    },
+    exchange::client::Client,
     policy::CredentialRedactor,
     routing::view::View,
     upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint, outcome::Outcome},

@@ -10,12 +10,12 @@ use gogate_http::{
 use http::{StatusCode, response};
 use http_body::Body;
 
-use crate::exchange::{
-    body_filter::BodyFilter,
-    cache_fill::FillReader,
-    forward::{UpstreamExchange, UpstreamResponse},
-    upgrade::UpgradedConnection,
-    upload::Upload,
+use super::{
+    actions::{
+        forward::{UpstreamExchange, UpstreamResponse},
+        upgrade::UpgradedConnection,
+    },
+    body::{cache_fill::FillReader, filter::BodyFilter, upload::Upload},
 };
 
 pub(super) struct Reply {

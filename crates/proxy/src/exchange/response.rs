@@ -17,15 +17,19 @@ use gogate_http::{
 };
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request, response};
 
+use super::{
+    actions::upgrade::{self, Tunnel},
+    body::response::ResponseBody,
+    record::{
+        redirect_loops::{self, UrlHash},
+        request_summary::Target,
+    },
+};
 use crate::{
     exchange::{
         client::Client,
         context::RequestContext,
-        redirect_loops::{self, UrlHash},
         reply::{BodyOrigin, EndpointBody, PolicyResponse, Reply, ReplyBody, TransformedBody},
-        request_summary::Target,
-        response_body::ResponseBody,
-        upgrade::{self, Tunnel},
     },
     models,
     upstream::connection::Connection,

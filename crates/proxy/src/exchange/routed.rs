@@ -14,20 +14,19 @@ use gogate_http::{
 };
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 
+use super::{
+    actions::upgrade::{self, UpgradeRequest},
+    input::reader::ClientBody,
+    lookup::find_route::{PreflightAmbiguity, RouteMatch, Target, preflight_method, request_host},
+};
 use crate::{
-    exchange::{
-        client::Client,
-        context::RequestContext,
-        find_route::{PreflightAmbiguity, RouteMatch, Target, preflight_method, request_host},
-        reader::ClientBody,
-        upgrade::{self, UpgradeRequest},
-    },
+    exchange::{client::Client, context::RequestContext},
     models,
     policy::{self, RoutePolicies},
-    routing::route_match::LookupResult,
     routing::{
         action::{Action, CompiledRoute},
         listener_routes::ListenerRoutes,
+        route_match::LookupResult,
         view::View,
     },
 };

@@ -15,9 +15,12 @@ use gogate_consumers::Enforcer;
 use gogate_http::worker::Worker;
 use tokio::sync::Notify;
 
+use super::{
+    admission::stream_loops::OpenHellos, record::redirect_loops::RecentRedirects,
+    stages::models::response_ids::ResponseIdKey,
+};
 use crate::{
     cache::store::ResponseCache,
-    exchange::{redirect_loops::RecentRedirects, response_ids::ResponseIdKey, stream_loops::OpenHellos},
     files::{lookup_cache::LookupCache, sources::FileSources},
     models::background_slots::BackgroundSlots,
     policy::{

@@ -8,21 +8,20 @@ use gogate_consumers::Consumer;
 use gogate_http::head::protocol::Capabilities;
 use http::{HeaderMap, header, request::Parts};
 
+use super::{
+    actions::forward::ForwardOptions,
+    body::{grpc_web::GrpcWeb, reader::BodyReader, upload::Upload},
+    input::reader::ClientBody,
+    lookup::find_route::PreflightAmbiguity,
+    reroute::{client_target, resource_protection::ResourceProtection},
+    stages::models::dispatch::ModelDispatch,
+};
 use crate::{
     exchange::{
-        body_reader::BodyReader,
         client::Client,
-        client_target,
         context::RequestContext,
-        find_route::PreflightAmbiguity,
-        forward::ForwardOptions,
-        grpc_web::GrpcWeb,
-        model_dispatch::ModelDispatch,
-        reader::ClientBody,
         record::{Record, http_version_name},
-        resource_protection::ResourceProtection,
         routed::RoutedRequest,
-        upload::Upload,
     },
     files::{request::FileRequest, route::FileRoute},
     models::api::KEY_HEADERS,

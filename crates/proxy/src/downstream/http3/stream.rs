@@ -32,7 +32,10 @@ use crate::{
         large::reserve_request_state,
         request_stream::{RequestStream, StreamOutcome, await_response, begin_response, send_rejection},
     },
-    exchange::{client::Client, http3_request::Http3Request, reader::ClientBody},
+    exchange::{
+        client::Client,
+        input::{http3_request::Http3Request, reader::ClientBody},
+    },
 };
 
 /// A request stream. Dropping it resets an unfinished response, so that the response cannot look complete.

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     downstream::permit::Permit,
-    exchange::stream_record::StreamLogRecord,
+    exchange::record::stream::StreamLogRecord,
     upstream::{LocalUpstream, local_endpoint::SessionStanding},
 };
 

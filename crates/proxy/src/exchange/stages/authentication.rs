@@ -19,9 +19,9 @@ use http::{HeaderMap, Method, response};
 
 use crate::{
     exchange::{
+        actions::forward::{ForwardOptions, UpstreamExchange, UpstreamResponse, forward},
         client::Client,
-        forward::{ForwardOptions, UpstreamExchange, UpstreamResponse, forward},
-        login::host_name,
+        lookup::login::host_name,
         record::Record,
         reply::Reply,
         stage::{Next, Stage},

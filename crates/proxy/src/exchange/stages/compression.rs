@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header, response};
 
 use crate::{
     exchange::{
-        body_filter::{BodyFilter, BodySize, FramePoll},
+        body::filter::{BodyFilter, BodySize, FramePoll},
         reply::{BodyOrigin, Reply},
         stage::{Next, Stage},
         state::Exchange,

@@ -10,8 +10,8 @@ use http::{HeaderMap, HeaderName, Method, StatusCode, header};
 
 use crate::{
     exchange::{
-        forward::{ForwardOptions, forward},
-        provenance::Responder,
+        actions::forward::{ForwardOptions, forward},
+        record::provenance::Responder,
         reply::{self, BodyOrigin, Reply, ReplyBody},
         stage::{Next, Stage},
         state::Exchange,

@@ -29,14 +29,15 @@ use gogate_proto::extensions::{
 use http::{HeaderMap, HeaderValue, Version, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use super::{
+    extension_call::{ExtensionCall, call_headers},
+    extension_head::PresentedRequest,
+};
 use crate::{
     exchange::{
-        body_reader::BodyReader,
+        actions::forward::ForwardOptions,
+        body::{decoding::decode_request, reader::BodyReader},
         client::Client,
-        decoding::decode_request,
-        extension_call::{ExtensionCall, call_headers},
-        extension_head::PresentedRequest,
-        forward::ForwardOptions,
         record::Record,
     },
     extension::{

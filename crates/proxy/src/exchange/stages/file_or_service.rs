@@ -7,7 +7,7 @@ use gogate_http::worker::error::ProxyError;
 use crate::{
     exchange::{
         reply::Reply,
-        resource_protection::ResourceProtection,
+        reroute::resource_protection::ResourceProtection,
         stage::{Next, Stage},
         state::Exchange,
     },

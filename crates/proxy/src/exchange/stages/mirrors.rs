@@ -10,8 +10,8 @@ use gogate_http::worker::error::ProxyError;
 
 use crate::{
     exchange::{
-        body_filter::FramePoll,
-        mirror::MirroredRequest,
+        actions::mirror::MirroredRequest,
+        body::filter::FramePoll,
         reply::Reply,
         stage::{Next, Stage},
         state::Exchange,

@@ -8,6 +8,8 @@ pub(super) mod compression;
 pub(super) mod error_service;
 mod ext_authz;
 pub(super) mod ext_proc;
+pub(crate) mod extension_call;
+pub(crate) mod extension_head;
 pub(super) mod file_or_service;
 pub(super) mod mirrors;
 pub(crate) mod models;

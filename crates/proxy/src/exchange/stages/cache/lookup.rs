@@ -26,7 +26,7 @@ use crate::{
         store::{Fetch, MissAction, ResponseCache},
         variant::VariantSelector,
     },
-    exchange::{provenance::Responder, reply::Reply, state::Exchange},
+    exchange::{record::provenance::Responder, reply::Reply, state::Exchange},
     policy::CachePolicy,
     upstream::LocalUpstream,
 };

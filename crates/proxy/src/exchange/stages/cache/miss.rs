@@ -18,11 +18,10 @@ use crate::{
         store::Fetch,
     },
     exchange::{
-        forward::UpstreamResponse,
-        provenance::Responder,
+        actions::{forward::UpstreamResponse, waiting},
+        record::provenance::Responder,
         reply::{EndpointBody, Reply, ReplyBody},
         state::Exchange,
-        waiting,
     },
     upstream::LocalUpstream,
 };

@@ -10,8 +10,8 @@ use super::storing::{self, FetchedBody};
 use crate::{
     cache::{conditional::make_unconditional, response::StoredResponse, store::Fetch},
     exchange::{
+        actions::forward::{ForwardOptions, UpstreamResponse, forward},
         client::Client,
-        forward::{ForwardOptions, UpstreamResponse, forward},
         record::Record,
         state::Exchange,
     },

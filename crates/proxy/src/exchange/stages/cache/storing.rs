@@ -9,8 +9,8 @@ use http::{HeaderMap, Response, StatusCode, header, response};
 use crate::{
     cache::{response::StoredResponse, store::Fetch},
     exchange::{
-        cache_fill::{Fill, FillReader},
-        forward::{UpstreamExchange, UpstreamResponse},
+        actions::forward::{UpstreamExchange, UpstreamResponse},
+        body::cache_fill::{Fill, FillReader},
     },
     upstream::LocalUpstream,
 };

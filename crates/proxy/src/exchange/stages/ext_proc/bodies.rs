@@ -17,11 +17,11 @@ use super::{
     session::{Interrupted, Session, Source},
 };
 use crate::{
-    exchange::{
-        body_filter::{BodyFailure, FramePoll},
-        body_reader::BodyReader,
+    exchange::body::{
         decoding::DecodedBody,
-        response_body::DetachedBody,
+        filter::{BodyFailure, FramePoll},
+        reader::BodyReader,
+        response::DetachedBody,
     },
     upstream::body::StreamingBody,
 };

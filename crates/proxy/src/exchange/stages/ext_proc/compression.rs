@@ -8,7 +8,7 @@ use super::{
     messages::Direction,
 };
 use crate::{
-    exchange::decoding::{DecodedBody, Decoding},
+    exchange::body::decoding::{DecodedBody, Decoding},
     extension::encoding,
     policy::ExtProc,
 };

@@ -28,16 +28,20 @@ use self::{
     outbox::Outbox,
     session::{Interrupted, Session},
 };
+use super::{
+    extension_call::{ExtensionCall, call_headers},
+    extension_head::PresentedRequest,
+};
 use crate::{
     exchange::{
-        body_reader::BodyReader,
-        decoding::{DecodedBody, Decoding},
-        extension_call::{ExtensionCall, call_headers},
-        extension_head::PresentedRequest,
-        forward::ForwardOptions,
-        provenance::Responder,
+        actions::forward::ForwardOptions,
+        body::{
+            decoding::{DecodedBody, Decoding},
+            reader::BodyReader,
+            response::DetachedBody,
+        },
+        record::provenance::Responder,
         reply::{PolicyResponse, Reply, ReplyBody, TransformedBody},
-        response_body::DetachedBody,
         stage::{Next, Stage, StageFuture},
         state::Exchange,
     },

@@ -30,7 +30,7 @@ use super::{
     outbox::Outbox,
 };
 use crate::{
-    exchange::{body_filter::BodyFailure, extension_call::ExtensionCall},
+    exchange::{body::filter::BodyFailure, stages::extension_call::ExtensionCall},
     extension::{
         call::{CallFailure, CallResult},
         framing, ignored_fields, metadata,

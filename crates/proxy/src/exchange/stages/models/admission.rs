@@ -7,13 +7,15 @@ use gogate_consumers::{TokenEstimate, TokenReservation};
 use gogate_http::worker::error::{ProxyError, TokenExcess};
 use http::Method;
 
-use super::background::DELETION_DELAY;
+use super::{
+    background::DELETION_DELAY,
+    dispatch::{Conversation, ModelDispatch},
+    response_ids::{StoredResponse, is_sealed, short_hash},
+};
 use crate::{
     exchange::{
-        model_call::ModelCall,
-        model_dispatch::{Conversation, ModelDispatch},
+        record::model_call::ModelCall,
         reply::Reply,
-        response_ids::{StoredResponse, is_sealed, short_hash},
         stage::{Next, Stage},
         state::Exchange,
     },

@@ -21,7 +21,7 @@ use tracing::warn;
 
 use super::pending::{PendingFile, PendingResponse};
 use crate::{
-    exchange::{model_call::ModelCall, server::Server},
+    exchange::{record::model_call::ModelCall, server::Server},
     models::{
         headers,
         reader::{BodyFormat, ResponseReader},

@@ -19,17 +19,14 @@ use http::{StatusCode, header, response};
 use http_body::{Body, Frame};
 use tokio::time::{Sleep, sleep};
 
-use super::id_replacement::LateSealer;
+use super::{dispatch::ModelDispatch, id_replacement::LateSealer, response_ids::SizeSlot};
 use crate::{
     decoder::Decoder,
     exchange::{
-        body_filter::FramePoll,
+        body::{filter::FramePoll, response::DetachedBody},
         client::Client,
-        model_call::ModelCall,
-        model_dispatch::ModelDispatch,
+        record::model_call::ModelCall,
         reply::{EndpointBody, ReplyBody},
-        response_body::DetachedBody,
-        response_ids::SizeSlot,
     },
     models::{
         fault::Fault,

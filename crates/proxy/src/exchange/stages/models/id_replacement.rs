@@ -2,10 +2,8 @@
 
 use memchr::{memchr, memmem};
 
-use crate::{
-    exchange::response_ids::{IdSealer, StoredResponse},
-    models::{replacer::Replacer, usage::UsageTally},
-};
+use super::response_ids::{IdSealer, StoredResponse};
+use crate::models::{replacer::Replacer, usage::UsageTally};
 
 /// An id of this length cannot occur in a text by chance, so it is also replaced within messages.
 const UNIQUE_ID_BYTES_MIN: usize = 24;

@@ -3,8 +3,10 @@
 mod admission;
 pub(crate) mod background;
 mod body;
+pub(crate) mod dispatch;
 mod id_replacement;
 mod pending;
+pub(crate) mod response_ids;
 mod sealing;
 mod targets;
 

@@ -2,10 +2,8 @@
 
 use super::{
     body::ModelBody,
+    dispatch::ModelDispatch,
     id_replacement::{LateSealer, complete_id, replacer},
-};
-use crate::exchange::{
-    model_dispatch::ModelDispatch,
     response_ids::{StoredResponse, short_hash},
 };
 

@@ -15,16 +15,14 @@ use http::{HeaderMap, StatusCode, Uri};
 use super::{
     background,
     body::{ModelBody, Wait},
+    dispatch::ModelDispatch,
     pending::PendingResponse,
     sealing::seal_ids,
 };
 use crate::{
     exchange::{
-        model_call::ModelCall,
-        model_dispatch::ModelDispatch,
-        provenance::Responder,
+        record::{model_call::ModelCall, provenance::Responder, request_summary::Target},
         reply::{BodyOrigin, Reply, ReplyBody, TransformedBody},
-        request_summary::Target,
         stage::{Next, Stage},
         stages::affinity::Affinity,
         state::Exchange,
