@@ -13,13 +13,13 @@
 //! 1. `downstream` accepts the connection and reads the request with `framing`, which rejects ambiguous
 //!    messages.
 //! 2. `exchange::pipeline` loads the worker's view of the routing table and uses it until the request ends.
-//! 3. `exchange::find_route` normalizes the path and finds the route, or fails with 404 or 405.
+//! 3. `exchange::lookup` normalizes the path and finds the route, or fails with 404 or 405.
 //! 4. `head::headers` rewrites the headers. The route's `exchange::stages` then run its policies, select a service, and may
 //!    respond from the cache or copy the request to a mirror.
-//! 5. `exchange::action` responds locally or forwards the request.
-//! 6. `upstream` selects an endpoint and a connection. `exchange::forward` sends the request and retries it
+//! 5. `exchange::actions` responds locally or forwards the request.
+//! 6. `upstream` selects an endpoint and a connection. `exchange::actions::forward` sends the request and retries it
 //!    if allowed.
-//! 7. The response is streamed back and the connection returns to its pool. After a 101, `exchange::upgrade`
+//! 7. The response is streamed back and the connection returns to its pool. After a 101, `exchange::actions::upgrade`
 //!    relays the tunnel.
 //! 8. `exchange::record` updates the metrics and the access log when the response body is dropped.
 //!
@@ -36,6 +36,7 @@
 
 #![forbid(unsafe_code)]
 
+mod auth;
 mod cache;
 #[cfg(test)]
 #[path = "../../../benches/cost.rs"]
@@ -78,6 +79,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::{
+    auth::passwords::PasswordVerifier,
     cache::store::ResponseCache,
     downstream::{
         permit::NodeListener,
@@ -85,13 +87,14 @@ use self::{
         thread::{Command, WorkerHandle},
     },
     exchange::{admission::stream_loops::OpenHellos, server::NodeState},
-    policy::{PasswordVerifier, refresher::FileRefresher},
+    reloading::refresher::FileRefresher,
     routing::tickets::SharedTicketKeys,
     upstream::health::{Prober, snapshot::HealthSnapshot},
 };
 use crate::reloading::{ReloadProblem, ReloadStatus};
 
 pub use self::{
+    auth::oidc,
     cache::purge::Purge,
     exchange::{
         lookup::explain::{Explanation, split_shares},
@@ -100,7 +103,7 @@ pub use self::{
     files::{site::ServedSite, sources::FileSources},
     limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, client_rates::ClientRates},
     listeners::{PublishError, Reserved},
-    policy::{oidc, plan_period_unit, plan_quota, steps_in_execution_order},
+    policy::{plan_period_unit, plan_quota, steps_in_execution_order},
     routing::{
         action::canary::CanarySplit,
         auth_bypass::find_auth_bypasses,

@@ -3,6 +3,7 @@
 //! The files that the gateway document names, the credential files of the node and JWKS URLs each have a
 //! [`ReloadStatus`]. The admin API and the metrics report all of them in the same way.
 
+pub(crate) mod refresher;
 mod status;
 mod trigger;
 mod writers;

@@ -39,6 +39,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "limiter",
             "cache",
             "extension",
+            "auth",
             "policy",
             "upstream",
             "spool",

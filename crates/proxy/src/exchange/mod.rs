@@ -2,18 +2,22 @@
 //!
 //! [`pipeline`] is the entry point, and lists the stages in order. A request uses one view of the routing table
 //! throughout. Every failure is a `ProxyError`, and every request is counted exactly once.
+//!
+//! The files at this level hold the state that all steps share. A request passes through the directories in this order:
+//! [`input`], [`admission`], [`lookup`], [`stages`], [`actions`] and [`record`]. [`reroute`] can send it to another route, and
+//! [`body`] carries its bodies.
 
-pub(crate) mod actions;
-pub(crate) mod admission;
-pub(crate) mod body;
+pub(super) mod actions;
+pub(super) mod admission;
+pub(super) mod body;
 pub(super) mod client;
 pub(super) mod context;
-pub(crate) mod input;
-pub(crate) mod lookup;
+pub(super) mod input;
+pub(super) mod lookup;
 pub(super) mod pipeline;
 pub(super) mod record;
 mod reply;
-pub(crate) mod reroute;
+mod reroute;
 pub(super) mod response;
 pub(super) mod routed;
 pub(super) mod server;

@@ -13,6 +13,7 @@ use super::{
     reroute::internal_redirect,
 };
 use crate::{
+    auth::recovery,
     exchange::{
         client::Client,
         context::RequestContext,
@@ -37,7 +38,6 @@ use crate::{
         },
         state::Exchange,
     },
-    policy::recovery,
     routing::view::View,
 };
 

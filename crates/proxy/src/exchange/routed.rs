@@ -20,6 +20,7 @@ use super::{
     lookup::find_route::{PreflightAmbiguity, RouteMatch, Target, preflight_method, request_host},
 };
 use crate::{
+    auth::credential::remove_reserved_headers,
     exchange::{client::Client, context::RequestContext},
     models,
     policy::{self, RoutePolicies},
@@ -162,7 +163,7 @@ impl<'a> RoutedRequest<'a> {
         client.request_address.set(vouched.unwrap_or(client.address));
         client.identity.take();
         if !self.route.reserved_fields.is_empty() {
-            policy::remove_reserved_headers(&mut parts.headers, &self.route.reserved_fields);
+            remove_reserved_headers(&mut parts.headers, &self.route.reserved_fields);
         }
         self.is_plain = !trusted
             && self.policies.is_none()

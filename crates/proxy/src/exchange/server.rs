@@ -20,14 +20,14 @@ use super::{
     stages::models::response_ids::ResponseIdKey,
 };
 use crate::{
+    auth::oidc::{SessionCache, SessionContext, Sessions},
+    auth::{
+        jwt::resize_token_cache,
+        passwords::{PasswordCache, PasswordVerifier},
+    },
     cache::store::ResponseCache,
     files::{lookup_cache::LookupCache, sources::FileSources},
     models::background_slots::BackgroundSlots,
-    policy::{
-        PasswordCache, PasswordVerifier,
-        oidc::{SessionCache, SessionContext, Sessions},
-        resize_token_cache,
-    },
     routing::{table::RoutingTable, view::View},
     spool::SpoolSpace,
     upstream::{LocalUpstream, fastcgi::links::LinkResolver, forbidden::ForbiddenAddresses, target::Target},

@@ -14,13 +14,13 @@ use gogate_consumers::Consumer;
 use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
-use crate::policy::{
-    consumer::Sender,
-    credential::{
+use crate::{
+    auth::credential::{
         AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
         query_parameter_values, www_authenticate_value,
     },
-    refresher::{ParsedContent, Refreshable, WatchedFiles},
+    policy::consumer::Sender,
+    reloading::refresher::{ParsedContent, Refreshable, WatchedFiles},
 };
 
 /// Maximum length of an API key. Longer keys are rejected without being hashed.

@@ -13,18 +13,25 @@ use gogate_http::{
 };
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts, response};
 
-use crate::extension::{header_edits::HeaderEdits, metadata::VerifiedIdentity};
-use crate::policy::{
-    consumer::Sender,
-    credential::{AuthGrant, AuthGrantReason, Refusal, RefusalCause, remove_credentials, remove_parameter},
-    ext_authz::{Approval, Authorizer, CheckedRequest, ExtAuthz},
-    forward_auth::ForwardAuth,
-    jwt::Claims,
-    oidc::{
-        BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation, may_refresh_session,
+use crate::{
+    auth::{
+        credential::{
+            AuthGrant, AuthGrantReason, Refusal, RefusalCause, remove_credentials, remove_parameter,
+        },
+        jwt::Claims,
+        oidc::{
+            BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation,
+            may_refresh_session,
+        },
+        passwords::{PasswordCache, PasswordVerifier},
     },
-    passwords::{PasswordCache, PasswordVerifier},
-    resources::CredentialVerifier,
+    extension::{header_edits::HeaderEdits, metadata::VerifiedIdentity},
+    policy::{
+        consumer::Sender,
+        ext_authz::{Approval, Authorizer, CheckedRequest, ExtAuthz},
+        forward_auth::ForwardAuth,
+        resources::CredentialVerifier,
+    },
 };
 
 #[derive(Debug, Default)]

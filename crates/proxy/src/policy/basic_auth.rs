@@ -15,13 +15,15 @@ use gogate_config::{
 use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue, header};
 
-use crate::policy::{
-    credential::{
-        AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
-        www_authenticate_value,
+use crate::{
+    auth::{
+        credential::{
+            AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+            www_authenticate_value,
+        },
+        passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
     },
-    passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
-    refresher::{ParsedContent, Refreshable, WatchedFiles},
+    reloading::refresher::{ParsedContent, Refreshable, WatchedFiles},
 };
 
 /// Longer passwords are rejected without being hashed.

@@ -7,7 +7,7 @@ use gogate_consumers::{Consumer, Enforcer, Identity};
 use gogate_http::worker::error::ProxyError;
 use http::HeaderValue;
 
-use crate::policy::{
+use crate::auth::{
     credential::{AuthGrant, Refusal, RefusalCause},
     jwt::Claims,
 };

@@ -19,7 +19,7 @@ use http::{HeaderValue, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use crate::policy::refresher::{Refreshable, WatchedFiles};
+use crate::reloading::refresher::{Refreshable, WatchedFiles};
 
 const PAGE_BYTES_MAX: usize = 64 << 10;
 /// A page is rendered in chunks of about this size, so that a slow client does not hold a copy of the whole page.

@@ -20,13 +20,13 @@ use http::{HeaderMap, HeaderValue, StatusCode, Uri, header, request::Parts};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use crate::{
+    auth::credential::remove_parameter,
     extension::{
         call::{CallFailure, Extension},
         header_edits::{self, DefaultAction, HeaderEdits},
         ignored_fields,
         metadata::VerifiedIdentity,
     },
-    policy::credential::remove_parameter,
 };
 
 /// Envoy copies a query parameter as it is, so services encode it themselves. Only the characters that are invalid in a query,

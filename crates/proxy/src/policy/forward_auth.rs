@@ -16,7 +16,7 @@ use gogate_http::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts, response};
 
-use crate::policy::credential::{AuthGrant, AuthGrantReason, remove_reserved_headers};
+use crate::auth::credential::{AuthGrant, AuthGrantReason, remove_reserved_headers};
 
 const X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");

@@ -9,8 +9,6 @@
 //! policy adds, by naming it in `Connection`.
 
 pub(crate) mod ext_authz;
-pub mod oidc;
-pub(super) mod refresher;
 
 mod api_key;
 mod authenticator;
@@ -21,8 +19,6 @@ mod compiler;
 pub(crate) mod compress;
 mod consumer;
 mod cors;
-mod credential;
-mod credential_cache;
 mod error_pages;
 mod error_service;
 mod explain;
@@ -31,12 +27,9 @@ mod forward_auth;
 mod headers;
 mod https_only;
 mod ip_filter;
-mod jwt;
 mod max_in_flight;
-mod passwords;
 mod plan;
 mod rate_limit;
-pub(crate) mod recovery;
 mod redaction;
 mod request_id;
 mod resources;
@@ -44,7 +37,6 @@ mod rewrite;
 mod route_policies;
 mod step;
 mod tokens;
-mod unverified_claims;
 mod usage;
 
 use std::sync::Arc;
@@ -60,15 +52,12 @@ pub(crate) use self::{
     compress::accept_encoding_quality,
     consumer::Sender,
     cors::is_preflight,
-    credential::remove_reserved_headers,
     error_service::ErrorServicePolicy,
     explain::PolicyStep,
     ext_proc::ExtProc,
     forward_auth::ForwardAuth,
     headers::ShareEdits,
     https_only::redirect_to_https,
-    jwt::{resize_token_cache, resource_metadata},
-    passwords::{PasswordCache, PasswordVerifier},
     plan::plan_limit_names,
     rate_limit::RateLimit,
     redaction::CredentialRedactor,

@@ -24,8 +24,9 @@ use gogate_http::{
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
+    auth::jwt::Claims,
     limiter::{Decision, Limiter},
-    policy::{jwt::Claims, step::RequestStep},
+    policy::step::RequestStep,
 };
 
 pub(super) const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");

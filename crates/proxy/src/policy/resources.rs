@@ -11,13 +11,10 @@ use std::{
 
 use gogate_config::document::{Document, Policy, PolicyKind};
 
-use crate::policy::{
-    api_key::ApiKey,
-    basic_auth::BasicAuth,
-    error_pages::ErrorPages,
-    jwt::Jwt,
-    oidc::OidcPolicy,
-    refresher::{NamedRefreshable, Refreshable},
+use crate::{
+    auth::{jwt::Jwt, oidc::OidcPolicy},
+    policy::{api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages},
+    reloading::refresher::{NamedRefreshable, Refreshable},
 };
 
 /// Limits on the number and total size of policy files, which are held in memory and checked every second.

@@ -11,22 +11,26 @@ use gogate_http::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Response, Uri, header, request::Parts, response};
 
-use crate::extension::header_edits::HeaderEdits;
-use crate::policy::{
-    authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
-    cache::CachePolicy,
-    cors::Cors,
-    credential::AuthGrantReason,
-    error_pages::ErrorPages,
-    error_service::ErrorServicePolicy,
-    ext_proc::ExtProc,
-    forward_auth::ForwardAuth,
-    oidc::{LoginCookies, OidcPolicy},
-    rate_limit::{self, RateLimit},
-    request_id,
-    rewrite::Rewrite,
-    step::{BilledRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
-    usage::Dependency,
+use crate::{
+    auth::{
+        credential::AuthGrantReason,
+        oidc::{LoginCookies, OidcPolicy},
+    },
+    extension::header_edits::HeaderEdits,
+    policy::{
+        authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
+        cache::CachePolicy,
+        cors::Cors,
+        error_pages::ErrorPages,
+        error_service::ErrorServicePolicy,
+        ext_proc::ExtProc,
+        forward_auth::ForwardAuth,
+        rate_limit::{self, RateLimit},
+        request_id,
+        rewrite::Rewrite,
+        step::{BilledRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
+        usage::Dependency,
+    },
 };
 
 /// The compiled policies of a route: request and response handlers, and settings that affect routing and

@@ -18,9 +18,10 @@ use gogate_http::{
 use http::{HeaderMap, HeaderValue, Uri, request::Parts};
 
 use crate::{
+    auth::jwt::Claims,
     extension::metadata::VerifiedIdentity,
     limiter::{Decision, Limiter},
-    policy::{consumer::Sender, jwt::Claims},
+    policy::consumer::Sender,
 };
 
 /// Checks or modifies a request.

@@ -22,7 +22,7 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    policy::refresher::{NamedRefreshable, Refreshable, WatchedFiles},
+    reloading::refresher::{NamedRefreshable, Refreshable, WatchedFiles},
     routing::{
         certificate_store::CertificateStore,
         managed::{ChallengeResponses, ManagedCertificate},

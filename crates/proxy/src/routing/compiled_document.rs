@@ -22,8 +22,9 @@ use gogate_http::head::client_address::TrustedProxies;
 use crate::{
     policy::{
         Compiler, CredentialRedactor, Dependency, PolicyLoadError, PolicyResources, PolicyUsage,
-        RoutePolicies, TokenPlans, plan_limit_names, refresher::NamedRefreshable,
+        RoutePolicies, TokenPlans, plan_limit_names,
     },
+    reloading::refresher::NamedRefreshable,
     routing::{
         action::{CompiledRoute, canary::CanarySplit},
         certificates::Certificates,

@@ -9,7 +9,8 @@ use gogate_http::head::origin::{headers_listed_in_preflight, headers_needing_pre
 use http::{HeaderMap, HeaderValue};
 
 use crate::{
-    policy::{RoutePolicies, oidc::LoginEndpoints},
+    auth::oidc::LoginEndpoints,
+    policy::RoutePolicies,
     routing::{
         action::CompiledRoute,
         mounts::{Mounts, ServicePrefixes},

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
-    policy::refresher::{Refreshable, WatchedFiles},
+    reloading::refresher::{Refreshable, WatchedFiles},
     routing::{
         certificates::{CertificateResolver, Certificates},
         managed::ChallengeResponses,

@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
     self, CertificateError, ClientConfig, ClientConnection, Connection, pki_types::ServerName,
 };
 
-use crate::policy::refresher::{Refreshable, WatchedFiles};
+use crate::reloading::refresher::{Refreshable, WatchedFiles};
 
 /// The distinct TLS client configurations of all services.
 #[derive(Debug, Clone, Default)]

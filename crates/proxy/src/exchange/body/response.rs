@@ -31,6 +31,7 @@ use super::{
     upload::Upload,
 };
 use crate::{
+    auth::recovery,
     exchange::{
         actions::forward::UpstreamExchange,
         client::Client,
@@ -38,7 +39,7 @@ use crate::{
         record::{self, Record},
         reply::{EndpointBody, ReplyBody, StageBody, TransformedBody},
     },
-    policy::{ResponsePolicies, recovery},
+    policy::ResponsePolicies,
     spool::SpooledResponse,
     upstream::{
         outcome::{Outcome, Status},

@@ -8,11 +8,9 @@ use http::{HeaderValue, request::Parts};
 
 use super::find_route::request_host;
 use crate::{
+    auth::oidc::{BrowserRequest, Identity, LoginCookies, LoginEndpoint, Site},
     exchange::{client::Client, context::RequestContext, reply::Reply, routed::RoutedRequest},
-    policy::{
-        Sender,
-        oidc::{BrowserRequest, Identity, LoginCookies, LoginEndpoint, Site},
-    },
+    policy::Sender,
     routing::{action::Action, view::View},
 };
 

@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue, Method, Response, header, request::Parts};
 
 use super::find_route::{Target, request_host};
 use crate::{
-    policy::resource_metadata::{described_path, render},
+    auth::jwt::resource_metadata::{described_path, render},
     routing::{
         route_match::{LookupResult, MatchRequest},
         table::RoutingTable,

@@ -14,10 +14,7 @@ use arc_swap::ArcSwapOption;
 use gogate_http::worker::error::ProxyError;
 use tokio::sync::Notify;
 
-use crate::{
-    policy::{Caller, oidc::SessionKey},
-    upstream::plan::Upstream,
-};
+use crate::{auth::oidc::SessionKey, policy::Caller, upstream::plan::Upstream};
 
 /// Follows the provider's own prefix, such as `resp`, in a sealed id.
 const MARK: &str = "_gogate";

@@ -13,7 +13,7 @@ use gogate_tls::jose::KeySet;
 use quick_cache::Equivalent;
 
 use super::token::Claims;
-use crate::policy::credential_cache::CredentialCache;
+use crate::auth::credential_cache::CredentialCache;
 
 /// Maximum size of one worker's cache.
 const CACHE_BYTES_MAX: usize = 64 << 20;

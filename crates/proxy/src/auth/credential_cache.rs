@@ -10,7 +10,7 @@ const MEMORY_DIVISOR: usize = 64;
 /// The size of a typical token or session. It determines how many evicted keys the eviction algorithm remembers.
 const TYPICAL_ENTRY_BYTES: usize = 4 << 10;
 
-pub(super) struct CredentialCache<K, V> {
+pub(crate) struct CredentialCache<K, V> {
     /// The cache is created on first use, when the number of workers is known.
     entries: Option<Cache<K, (V, Reservation), ReservedBytes>>,
     bytes_max: usize,
@@ -21,16 +21,16 @@ struct ReservedBytes;
 
 impl<K: Hash + Eq, V> CredentialCache<K, V> {
     /// Creates a cache that uses at most `bytes_max`, and less on a node with little memory for each worker.
-    pub(super) const fn new(bytes_max: usize) -> Self {
+    pub(crate) const fn new(bytes_max: usize) -> Self {
         Self { entries: None, bytes_max }
     }
 
-    pub(super) fn get(&self, key: &(impl Hash + Equivalent<K>)) -> Option<&V> {
+    pub(crate) fn get(&self, key: &(impl Hash + Equivalent<K>)) -> Option<&V> {
         self.entries.as_ref()?.get(key).map(|(value, _)| value)
     }
 
     /// Adds or replaces an entry whose key and value together occupy about `bytes`.
-    pub(super) fn insert(&mut self, key: K, value: V, bytes: usize) {
+    pub(crate) fn insert(&mut self, key: K, value: V, bytes: usize) {
         let entries = self.entries.get_or_insert_with(|| {
             self.bytes_max = self.bytes_max.min(worker_part(memory_max() / MEMORY_DIVISOR));
             Cache::with_weighter(self.bytes_max / TYPICAL_ENTRY_BYTES, self.bytes_max as u64, ReservedBytes)
@@ -39,7 +39,7 @@ impl<K: Hash + Eq, V> CredentialCache<K, V> {
     }
 
     /// Adapts the capacity to the node's free memory.
-    pub(super) fn resize(&mut self) {
+    pub(crate) fn resize(&mut self) {
         let Some(entries) = &mut self.entries else { return };
         let capacity = pressure::cache_capacity(self.bytes_max) as u64;
         if entries.capacity() != capacity {

@@ -12,20 +12,20 @@ const LOG_INTERVAL_S: u64 = 60;
 
 /// A claim whose verification the issuer reports in a second claim.
 #[derive(Clone, Copy)]
-pub(super) struct VerifiableClaim {
-    pub(super) name: &'static str,
+pub(crate) struct VerifiableClaim {
+    pub(crate) name: &'static str,
     /// The name of the claim that states whether the value is verified.
-    pub(super) flag: &'static str,
+    pub(crate) flag: &'static str,
 }
 
-pub(super) const VERIFIABLE_CLAIMS: [VerifiableClaim; 2] = [
+pub(crate) const VERIFIABLE_CLAIMS: [VerifiableClaim; 2] = [
     VerifiableClaim { name: "email", flag: "email_verified" },
     VerifiableClaim { name: "phone_number", flag: "phone_number_verified" },
 ];
 
 impl VerifiableClaim {
     /// Returns `None` if the flag is missing. A flag with an unknown value means that the claim is unverified.
-    pub(super) fn is_verified(self, claims: &Map<String, Value>) -> Option<bool> {
+    pub(crate) fn is_verified(self, claims: &Map<String, Value>) -> Option<bool> {
         match claims.get(self.flag)? {
             Value::Null => None,
             Value::Bool(is_verified) => Some(*is_verified),
@@ -36,18 +36,18 @@ impl VerifiableClaim {
     }
 
     /// Returns whether `claims` has this claim, but does not state whether it is verified.
-    pub(super) fn lacks_flag(self, claims: &Map<String, Value>) -> bool {
+    pub(crate) fn lacks_flag(self, claims: &Map<String, Value>) -> bool {
         claims.contains_key(self.name) && self.is_verified(claims).is_none()
     }
 
-    pub(super) fn mark_unverified(self, claims: &mut Map<String, Value>) {
+    pub(crate) fn mark_unverified(self, claims: &mut Map<String, Value>) {
         claims.insert(self.flag.to_owned(), Value::Bool(false));
     }
 }
 
 /// Removes the claims that are marked as unverified. A claim without a flag stays, because some providers,
 /// such as Entra ID, never send one.
-pub(super) fn remove_unverified(claims: &mut Map<String, Value>) {
+pub(crate) fn remove_unverified(claims: &mut Map<String, Value>) {
     for claim in VERIFIABLE_CLAIMS {
         if claim.is_verified(claims) == Some(false) {
             claims.remove(claim.name);
@@ -57,19 +57,19 @@ pub(super) fn remove_unverified(claims: &mut Map<String, Value>) {
 
 /// Warns that a policy ignores an unverified claim. Some providers mark every address so, and services then never receive one.
 #[derive(Debug)]
-pub(super) struct WithheldClaimLog {
+pub(crate) struct WithheldClaimLog {
     policy: String,
     /// The number of the interval in which the latest line was logged.
     logged_interval: AtomicU64,
 }
 
 impl WithheldClaimLog {
-    pub(super) fn new(policy: &str) -> Self {
+    pub(crate) fn new(policy: &str) -> Self {
         Self { policy: policy.to_owned(), logged_interval: AtomicU64::new(0) }
     }
 
     /// Logs a line if `claims` has an unverified claim that the policy reads, at most once in each interval.
-    pub(super) fn report(&self, claims: &Map<String, Value>, is_read: impl Fn(&str) -> bool) {
+    pub(crate) fn report(&self, claims: &Map<String, Value>, is_read: impl Fn(&str) -> bool) {
         let is_withheld = |claim: &VerifiableClaim| {
             claim.is_verified(claims) == Some(false) && claims.contains_key(claim.name) && is_read(claim.name)
         };

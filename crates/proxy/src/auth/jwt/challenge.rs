@@ -6,7 +6,7 @@ use http::{HeaderMap, Uri};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{resource_metadata::metadata_url, token::Reason};
-use crate::policy::credential::{Refusal, RefusalCause, www_authenticate_value};
+use crate::auth::credential::{Refusal, RefusalCause, www_authenticate_value};
 
 /// The characters that would end or break a quoted parameter, in addition to those outside ASCII.
 const UNQUOTABLE_CHARACTERS: &AsciiSet = &CONTROLS.add(b'"').add(b'\\');

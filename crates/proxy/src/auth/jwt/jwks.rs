@@ -33,7 +33,7 @@ use http_body_util::Empty;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::{policy::refresher::Refreshable, reloading::ReloadStatus};
+use crate::reloading::{ReloadStatus, refresher::Refreshable};
 
 /// The timeout for a fetch, from connecting to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

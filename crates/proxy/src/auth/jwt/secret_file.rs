@@ -14,9 +14,9 @@ use gogate_config::{
 };
 use gogate_tls::jose::KeySet;
 
-use crate::{
-    policy::refresher::{ParsedContent, WatchedFiles},
-    reloading::lists_no_keys,
+use crate::reloading::{
+    lists_no_keys,
+    refresher::{ParsedContent, WatchedFiles},
 };
 
 const WORD_BYTES_MAX: usize = 16;

@@ -9,7 +9,7 @@ use super::{
     error::LoginError,
     provider::Discovery,
 };
-use crate::policy::unverified_claims::{VERIFIABLE_CLAIMS, VerifiableClaim};
+use crate::auth::unverified_claims::{VERIFIABLE_CLAIMS, VerifiableClaim};
 
 /// Returns the claims of a validated ID token, together with those of the userinfo endpoint. If that endpoint
 /// refuses the client, as at AD FS and Entra ID, the ID token decides. An outage is tolerated only if the ID token has

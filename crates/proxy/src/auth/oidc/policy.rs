@@ -25,7 +25,7 @@ use super::{
     session::Session,
     sessions::Sessions,
 };
-use crate::policy::{
+use crate::auth::{
     credential::{Refusal, RefusalCause},
     jwt::{Claims, claim_to_header_value},
     unverified_claims::WithheldClaimLog,
@@ -152,7 +152,7 @@ impl OidcPolicy {
     }
 
     /// Verifies the session of a request. If that needs a refresh, the new cookies are added to `set_cookies`.
-    pub(in crate::policy) async fn verify_request(
+    pub(crate) async fn verify_request(
         &self,
         site: Site<'_>,
         accepts_cookies: bool,

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::claims::ClaimMap;
-use crate::policy::unverified_claims::{VERIFIABLE_CLAIMS, remove_unverified};
+use crate::auth::unverified_claims::{VERIFIABLE_CLAIMS, remove_unverified};
 
 /// Identifies a session across its refreshes. Ids are ordered by the time of the login.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

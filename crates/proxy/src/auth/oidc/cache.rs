@@ -9,7 +9,7 @@ use std::{
 use http::{HeaderName, HeaderValue};
 
 use super::{key::SessionKey, session::SessionId, sessions::Sessions};
-use crate::policy::{credential_cache::CredentialCache, jwt::Claims};
+use crate::auth::{credential_cache::CredentialCache, jwt::Claims};
 
 /// Maximum size of one worker's cache.
 const CACHE_BYTES_MAX: usize = 16 << 20;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gogate_config::sha256_hex;
 use serde_json::{Map, Value, json};
 
-use crate::policy::unverified_claims::VERIFIABLE_CLAIMS;
+use crate::auth::unverified_claims::VERIFIABLE_CLAIMS;
 
 /// The claims of a token, by name.
 pub type ClaimMap = Map<String, Value>;

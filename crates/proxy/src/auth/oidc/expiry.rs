@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::token_response::TokenResponse;
-use crate::policy::jwt::token::unverified_expiry;
+use crate::auth::jwt::token::unverified_expiry;
 
 /// A forwarded token is replaced this long before it expires, because a request takes time to reach its service.
 const MARGIN_MAX_MS: u64 = 10_000;

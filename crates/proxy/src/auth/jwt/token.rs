@@ -14,7 +14,7 @@ use gogate_config::{
 use gogate_tls::jose::KeySet;
 use serde_json::{Map, Value};
 
-use crate::policy::unverified_claims::remove_unverified;
+use crate::auth::unverified_claims::remove_unverified;
 
 /// Longer tokens are rejected without being parsed.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 << 10;

@@ -15,7 +15,7 @@ use super::{
     provider::{CACHE_LIFETIME, Discovery, Provider, RESPONSE_BYTES_MAX},
     session::Session,
 };
-use crate::policy::jwt::token::Token;
+use crate::auth::jwt::token::Token;
 
 /// Maximum length of `sub` (OpenID Connect Core, section 2).
 const SUBJECT_BYTES_MAX: usize = 255;

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use quick_cache::unsync::Cache;
 use tokio::sync::watch;
 
-use crate::policy::{credential_cache::CredentialCache, recovery};
+use super::{credential_cache::CredentialCache, recovery};
 
 /// A cached password expires when it has not been used for this long.
 const CACHE_TTL: Duration = Duration::from_secs(600);
@@ -57,11 +57,11 @@ pub(crate) struct PasswordVerifier {
 pub(crate) struct PasswordCache(RefCell<CredentialCache<CacheKey, LastUse>>);
 
 /// A password and the hash to verify it against.
-pub(super) struct PasswordAttempt {
-    pub(super) hash: PasswordHash,
+pub(crate) struct PasswordAttempt {
+    pub(crate) hash: PasswordHash,
     /// Whether the user exists. If not, the hash is computed only to equalize timing.
-    pub(super) is_known: bool,
-    pub(super) password: Vec<u8>,
+    pub(crate) is_known: bool,
+    pub(crate) password: Vec<u8>,
 }
 
 struct VerificationQueue {
@@ -103,7 +103,7 @@ impl std::fmt::Debug for PasswordVerifier {
 impl PasswordVerifier {
     /// Returns whether the password is correct. Fails if the queue, or this client's share of it, is full, or if the hash does
     /// not fit into the free memory.
-    pub(super) async fn verify(
+    pub(crate) async fn verify(
         &self,
         user: &str,
         login: PasswordAttempt,

@@ -17,17 +17,17 @@ use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 
 /// The result of a successful authentication: the user's identity and the headers to add to the request.
 #[derive(Debug)]
-pub(super) struct AuthGrant {
-    pub(super) basis: AuthGrantReason,
+pub(crate) struct AuthGrant {
+    pub(crate) basis: AuthGrantReason,
     /// The user name for the access log.
-    pub(super) user: Option<Vec<u8>>,
+    pub(crate) user: Option<Vec<u8>>,
     /// The identity headers to send to the endpoint.
-    pub(super) fields: Vec<(HeaderName, HeaderValue)>,
+    pub(crate) fields: Vec<(HeaderName, HeaderValue)>,
 }
 
 /// The reason why a request passed authentication.
 #[derive(Debug)]
-pub(super) enum AuthGrantReason {
+pub(crate) enum AuthGrantReason {
     /// The path is in `skip_paths`, so no credential was checked.
     SkippedPath,
     /// The request has no credential, and the policy is optional.
@@ -43,28 +43,28 @@ pub(super) enum AuthGrantReason {
 }
 
 #[derive(Debug)]
-pub(super) struct VerifiedCredential {
-    pub(super) text: Vec<u8>,
+pub(crate) struct VerifiedCredential {
+    pub(crate) text: Vec<u8>,
     /// The header that represents this credential for rate limits keyed by a header, even if the client sent
     /// it in a query parameter or cookie.
-    pub(super) field: HeaderName,
-    pub(super) is_in_authorization: bool,
+    pub(crate) field: HeaderName,
+    pub(crate) is_in_authorization: bool,
     /// Whether the credential is forwarded to the endpoint.
-    pub(super) is_forwarded: bool,
+    pub(crate) is_forwarded: bool,
     /// The user whose password the credential contains, if the policy is `basic_auth`.
-    pub(super) basic_user: Option<HeaderValue>,
+    pub(crate) basic_user: Option<HeaderValue>,
 }
 
 /// The rejection of a request by one authentication method.
 #[derive(Debug)]
-pub(super) struct Refusal {
-    pub(super) error: ProxyError,
-    pub(super) cause: RefusalCause,
+pub(crate) struct Refusal {
+    pub(crate) error: ProxyError,
+    pub(crate) cause: RefusalCause,
 }
 
 /// The cause of a rejection, from least to most informative. The client receives the most informative one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum RefusalCause {
+pub(crate) enum RefusalCause {
     Address,
     NoCredential,
     /// The JWT in a cookie is invalid. This cause has a low priority, so that a `forward_auth` login page is
@@ -82,7 +82,7 @@ pub(super) enum RefusalCause {
 
 impl AuthGrant {
     /// Creates a grant that identifies no user.
-    pub(super) fn without_user(basis: AuthGrantReason) -> Self {
+    pub(crate) fn without_user(basis: AuthGrantReason) -> Self {
         Self { basis, user: None, fields: Vec::new() }
     }
 }
@@ -94,7 +94,7 @@ impl From<ProxyError> for Refusal {
 }
 
 /// Builds a `WWW-Authenticate` value.
-pub(super) fn www_authenticate_value(text: &str) -> HeaderValue {
+pub(crate) fn www_authenticate_value(text: &str) -> HeaderValue {
     // The fallback is never used, because the configured realm contains only printable ASCII.
     HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("Bearer"))
 }
@@ -108,7 +108,7 @@ pub(crate) fn remove_reserved_headers(headers: &mut HeaderMap, names: &[HeaderNa
 }
 
 /// Returns the credential in `Authorization`, or `None` if the header is missing or has another scheme.
-pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Option<&'a str>, &'static str> {
+pub(crate) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Option<&'a str>, &'static str> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(value) = fields.next() else { return Ok(None) };
     if fields.next().is_some() {
@@ -139,7 +139,7 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
 }
 
 /// Returns the values of a query parameter. Names are percent-decoded first, as an endpoint would do.
-pub(super) fn query_parameter_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
+pub(crate) fn query_parameter_values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = Cow<'a, [u8]>> {
     let named =
         parameters(uri.query().unwrap_or_default()).filter(move |(sent, _)| decoded(sent).eq(name.bytes()));
     named.map(|(_, value)| decode_query_value(value))
@@ -151,7 +151,7 @@ fn decode_query_value(value: &str) -> Cow<'_, [u8]> {
 }
 
 /// Removes a query parameter, unless its value equals `forwarded`.
-pub(super) fn remove_parameter(uri: &mut Uri, name: &str, forwarded: Option<&[u8]>) {
+pub(crate) fn remove_parameter(uri: &mut Uri, name: &str, forwarded: Option<&[u8]>) {
     remove_parameters(uri, |pair| {
         let (sent, value) = pair.split_once('=').unwrap_or((pair, ""));
         decoded(sent).eq(name.bytes()) && Some(&*decode_query_value(value)) != forwarded
@@ -160,7 +160,7 @@ pub(super) fn remove_parameter(uri: &mut Uri, name: &str, forwarded: Option<&[u8
 
 /// Removes the credentials in a header, cookie or query parameter, except a credential whose value equals
 /// `forwarded`.
-pub(super) fn remove_credentials(
+pub(crate) fn remove_credentials(
     location: &CredentialPlace,
     forwarded: Option<&[u8]>,
     headers: &mut HeaderMap,

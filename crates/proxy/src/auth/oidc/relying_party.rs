@@ -26,7 +26,7 @@ use super::{
     token_response::{TokenError, TokenResponse},
     userinfo::{collect_claims, distrust_lost_flags, fetch_current_claims},
 };
-use crate::policy::unverified_claims::VerifiableClaim;
+use crate::auth::unverified_claims::VerifiableClaim;
 
 /// How long a user may take to log in at the provider.
 pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(1800);

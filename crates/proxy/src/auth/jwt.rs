@@ -6,7 +6,7 @@ mod challenge;
 mod jwks;
 pub(crate) mod resource_metadata;
 mod secret_file;
-pub(super) mod token;
+pub(crate) mod token;
 mod verified;
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
@@ -22,23 +22,23 @@ use self::{
     jwks::Jwks,
     token::{Reason, Token, WRONG_ISSUER_REASON},
 };
-use crate::policy::{
+use super::{
     credential::{
         AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
         query_parameter_values,
     },
-    refresher::{ParsedContent, Refreshable, WatchedFiles},
     unverified_claims::WithheldClaimLog,
 };
+use crate::reloading::refresher::{ParsedContent, Refreshable, WatchedFiles};
 
-pub(super) use self::token::Claims;
+pub(crate) use self::token::Claims;
 pub(crate) use self::verified::resize_token_cache;
 
 const CROSS_ORIGIN_COOKIE_REASON: Reason =
     "the token in the cookie does not count for this request of another origin";
 
 #[derive(Debug)]
-pub(super) struct Jwt {
+pub(crate) struct Jwt {
     policy: document::Jwt,
     keys: VerificationKeySource,
     withheld_claims: WithheldClaimLog,
@@ -62,7 +62,7 @@ enum TokenSource {
 type PresentedToken<'a> = (Cow<'a, [u8]>, TokenSource);
 
 impl Jwt {
-    pub(super) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
+    pub(crate) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
         Ok(Jwt {
             keys: VerificationKeySource::new(name, policy)?,
             policy: policy.clone(),
@@ -70,16 +70,16 @@ impl Jwt {
         })
     }
 
-    pub(super) fn resource_metadata(&self) -> Option<&ResourceMetadata> {
+    pub(crate) fn resource_metadata(&self) -> Option<&ResourceMetadata> {
         self.policy.resource_metadata.as_deref()
     }
 
     /// Returns the claim that names a consumer, and the settings for consumers.
-    pub(super) fn consumer_settings(&self) -> Option<&(String, document::ConsumerAccess)> {
+    pub(crate) fn consumer_settings(&self) -> Option<&(String, document::ConsumerAccess)> {
         self.policy.consumer.as_deref()
     }
 
-    pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
+    pub(crate) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
             VerificationKeySource::Fixed(_) => None,
             VerificationKeySource::File(file) => Some(Arc::clone(file) as _),
@@ -89,7 +89,7 @@ impl Jwt {
 
     /// Accepts a request that has a valid token or needs none. A cookie is used only if `accepts_cookies` is
     /// set.
-    pub(super) async fn verify_request(
+    pub(crate) async fn verify_request(
         &self,
         headers: &HeaderMap,
         uri: &Uri,
@@ -211,7 +211,7 @@ impl Jwt {
 
 /// Converts a claim to a header value, trimming spaces. Returns `None` if the claim has control characters,
 /// or if trimming would change the subject into a different user.
-pub(super) fn claim_to_header_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
+pub(crate) fn claim_to_header_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
     let text = claims.text(claim)?;
     let trimmed = text.trim_matches(' ');
     if text.bytes().any(|byte| byte.is_ascii_control()) || (claim == "sub" && trimmed != text) {
