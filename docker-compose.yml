@@ -10,7 +10,7 @@
 #
 #     docker-compose --profile balancer up --build
 #
-# The default build compiles quickly, but uses more CPU per request (docs/benchmarks.md#build-profiles). For the fully optimised one:
+# The default build compiles quickly, but uses more CPU per request (docs/design/benchmarks.md#build-profiles). For the fully optimised one:
 #
 #     BUILD_PROFILE=dist docker-compose up --build
 #

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Gives gogate, HAProxy, nginx and Envoy the same services and traffic, and counts failed and misdirected requests.
 
-    benches/balance.py [SCENARIO...]              all four proxies, with 1 and 16 workers; prints the table of docs/benchmarks.md
+    benches/balance.py [SCENARIO...]              all four proxies, with 1 and 16 workers; prints the table of docs/design/benchmarks.md
     benches/balance.py --proxies gogate           only gogate, against the limit of each scenario
 
 The scenarios are in balancing/scenarios.py, and each proxy's configuration is in balancing/proxies.py. The exit code is 1 if gogate

@@ -1,6 +1,6 @@
 """Situations in which a load balancer can fail requests or send them to the wrong instance.
 
-The first line of each scenario's docstring is its row in docs/benchmarks.md. The rest says what counts as misdirected.
+The first line of each scenario's docstring is its row in docs/design/benchmarks.md. The rest says what counts as misdirected.
 """
 
 import asyncio

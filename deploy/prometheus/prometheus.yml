@@ -1,4 +1,4 @@
-# Scrapes every node of one cluster. docs/metrics.md describes the metrics, docs/runbook.md the alerts.
+# Scrapes every node of one cluster. docs/operations/metrics.md describes the metrics, docs/operations/runbook.md the alerts.
 #
 # The rules and dashboards tell clusters apart by `job`: a second cluster gets a job of its own, whose name begins with gogate.
 global:

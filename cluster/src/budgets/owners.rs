@@ -7,7 +7,7 @@
 //! The owner is chosen by rendezvous hashing (Thaler and Ravishankar, 1998), so all nodes agree on it without
 //! communication, and only its own keys move when a node leaves. Nothing here needs a quorum. An unresponsive
 //! owner is skipped for a while, and its successor counts only the usage reported from then on.
-//! docs/limits.md describes the resulting inaccuracy.
+//! docs/design/rate-limits.md describes the resulting inaccuracy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -30,7 +30,7 @@ pub enum AccessFormat {
 
 /// The source of a field's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "docs/logs.md describes each field")]
+#[allow(missing_docs, reason = "docs/operations/logs.md describes each field")]
 pub enum AccessField {
     Time,
     Client,

@@ -48,7 +48,7 @@ pub(super) type VirtualHosts = Vec<(MatchPriority, Condition, CandidateRoutes)>;
 pub(super) type MatchPriority = (usize, usize);
 
 const CERTIFICATE_FILES_ADVICE: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
-    /etc/letsencrypt. To have gogate renew them instead, see docs/https.md.";
+    /etc/letsencrypt. To have gogate renew them instead, see docs/guides/https.md.";
 const CERTIFICATE_IMPORT_ADVICE: &str =
     "To keep the certificates that you have, run `gogate certificate import` before you apply this.";
 

@@ -1,6 +1,6 @@
 //! The names of all metrics, and helpers that build Prometheus metric families.
 //!
-//! No other source file spells a metric name. docs/metrics.md documents the metrics. Every label has a
+//! No other source file spells a metric name. docs/operations/metrics.md documents the metrics. Every label has a
 //! bounded set of values.
 
 use prometheus::proto::{

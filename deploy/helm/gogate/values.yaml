@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains how to install, scale and upgrade. Unknown keys are errors.
+# docs/getting-started/kubernetes.md explains how to install, scale and upgrade. Unknown keys are errors.
 
 # Nodes with a vote: an odd number, so that a majority is left when one is lost.
 replicas: 3
@@ -15,7 +15,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The gateway document: listeners, services and routes, as in docs/configuration.md. A change is applied within a minute, without a restart.
+# The gateway document: listeners, services and routes, as in docs/reference/configuration.md. A change is applied within a minute, without a restart.
 # With `gateway: null`, the chart has no document: use `gogate config apply`.
 gateway:
   listeners:
@@ -46,7 +46,7 @@ drain:
   deadline: 30
 
 # The chart creates a Secret with random tokens and keeps it. To use your own, name a Secret with the keys `peer-secret`, `admin-token`,
-# `read-token` and `tokens.yaml` (docs/kubernetes.md#tokens). The controller also needs `controller-token`, with the role `admin`.
+# `read-token` and `tokens.yaml` (docs/getting-started/kubernetes.md#tokens). The controller also needs `controller-token`, with the role `admin`.
 existingSecret: ""
 # Further entries of the tokens file, as `gogate token new` prints them: { name: shop, sha256: "…", role: register, services: ["shop-*"] }
 tokens: []
@@ -67,7 +67,7 @@ tolerations: []
 priorityClassName: ""
 # Annotations of the gateway's pods, including learners.
 podAnnotations: {}
-# Runs the gateway's pods in their machines' network, where the NetworkPolicy does not protect them (docs/kubernetes.md#the-machines-network).
+# Runs the gateway's pods in their machines' network, where the NetworkPolicy does not protect them (docs/getting-started/kubernetes.md#the-machines-network).
 hostNetwork: false
 
 # Gateways without a vote and without a volume: they serve like the others, and their number follows the load.

@@ -1,4 +1,4 @@
-//! Tests that metrics reflect the traffic and match docs/metrics.md.
+//! Tests that metrics reflect the traffic and match docs/operations/metrics.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,9 +16,9 @@ use crate::harness::{
     upstream::{Gateway, Peer, Upstream, yaml},
 };
 
-const METRICS_DOC: &str = include_str!("../../../docs/metrics.md");
+const METRICS_DOC: &str = include_str!("../../../docs/operations/metrics.md");
 
-/// Returns the labels and type of each metric in docs/metrics.md.
+/// Returns the labels and type of each metric in docs/operations/metrics.md.
 fn documented_metrics() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
     let row =
         Regex::new(r"(?m)^\| `((?:gogate|process)_\w+)(?:\{([\w,]+)\})?` \| (counter|gauge|histogram) \| .")
@@ -39,8 +39,8 @@ pub fn assert_metrics_match_docs(scrape: &str) {
     let label = Regex::new(r#"(\w+)="(?:[^"\\]|\\.)*""#).unwrap();
     for [name, kind] in metric.captures_iter(scrape).map(|metric| metric.extract().1) {
         let (labels, documented) =
-            rows.get(name).unwrap_or_else(|| panic!("docs/metrics.md has no row for {name}"));
-        assert_eq!(kind, *documented, "the type of {name} in docs/metrics.md");
+            rows.get(name).unwrap_or_else(|| panic!("docs/operations/metrics.md has no row for {name}"));
+        assert_eq!(kind, *documented, "the type of {name} in docs/operations/metrics.md");
         let is_sample = |line: &&str| line.strip_prefix(name).is_some_and(|rest| !rest.starts_with("_total"));
         for sample in scrape.lines().filter(is_sample) {
             let seen = label.captures_iter(sample).map(|label| label.extract::<1>().1[0]);
@@ -62,7 +62,7 @@ fn documented_metrics_and_reasons_match_the_source() {
     let gone: Vec<_> = documented.difference(&names).collect();
     assert!(
         missing.is_empty() && gone.is_empty(),
-        "docs/metrics.md lacks {missing:?}: add rows `| `name{{labels}}` | type | meaning |`; \
+        "docs/operations/metrics.md lacks {missing:?}: add rows `| `name{{labels}}` | type | meaning |`; \
          crates/telemetry/src/metrics.rs lacks {gone:?}: remove their rows"
     );
     // Example queries may use the `_bucket`, `_sum` and `_count` series of a histogram.

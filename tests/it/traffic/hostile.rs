@@ -2,7 +2,7 @@
 //!
 //! Each request in `hostile.json` must be rejected, or forwarded in a form that the independent strict parser
 //! in this file accepts. `hostile_answers.json` contains upstream responses. `benches/hostile` runs the same
-//! tables against nginx and HAProxy, and docs/security.md has the results.
+//! tables against nginx and HAProxy, and docs/operations/security.md has the results.
 
 use std::{
     collections::BTreeMap,

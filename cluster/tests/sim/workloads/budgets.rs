@@ -29,7 +29,7 @@ const LEASE_REQUEST_PERIOD: Duration = Duration::from_millis(500);
 const OVERSHOOT_GRACE_AFTER_JOIN: Duration = Duration::from_secs(2);
 
 /// A node's guaranteed minimum share of a rate limit in a cluster of two to four nodes. The limit may be
-/// exceeded by this much for each node that was removed or has just joined (docs/limits.md).
+/// exceeded by this much for each node that was removed or has just joined (docs/design/rate-limits.md).
 const GUARANTEED_SHARE_MAX: u32 = WHOLE / 128;
 
 #[derive(Default)]

@@ -176,14 +176,17 @@ fn every_key_is_in_the_documentation_with_its_default() {
     schema::collect_files(reference, &mut pages);
     // Exclude the documentation pages about other files, so that a key of the same name there does not count
     // as documenting a gateway document key.
-    pages
-        .retain(|page| !["commands.md", "node-file.md", "tokens.md"].iter().any(|name| page.ends_with(name)));
+    pages.retain(|page| {
+        !["commands.md", "configuration.md", "node-file.md", "tokens.md"]
+            .iter()
+            .any(|name| page.ends_with(name))
+    });
     let text: String = pages.iter().map(|page| std::fs::read_to_string(page).unwrap()).collect();
     assert_documented(Document::keys(), &text);
     assert_documented(NodeFile::keys(), include_str!("../../../../docs/reference/node-file.md"));
 
-    let overview = include_str!("../../../../docs/configuration.md");
-    assert!(overview.contains(EXAMPLE), "docs/configuration.md has another smallest document");
+    let overview = include_str!("../../../../docs/reference/configuration.md");
+    assert!(overview.contains(EXAMPLE), "docs/reference/configuration.md has another smallest document");
 }
 
 /// Asserts that `page` documents `keys` and all nested keys, with their defaults.

@@ -6,7 +6,7 @@
 //! Host. `http2` applies the same rules, and [`Framing`] applies them for servers with their own parser.
 //! [`response::ResponseFraming`] also rejects ambiguity, but normalizes harmless irregularities.
 //!
-//! All parsers enforce size limits, and take linear time however the input is split. docs/security.md
+//! All parsers enforce size limits, and take linear time however the input is split. docs/operations/security.md
 //! describes the rules for users.
 
 pub mod client_hello;

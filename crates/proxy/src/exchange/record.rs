@@ -43,7 +43,7 @@ use gogate_telemetry::{
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
 
-use super::record::{
+use self::{
     logged_headers,
     model_call::ModelCall,
     provenance::Responder,

@@ -1,4 +1,4 @@
-//! Formats one access log line as text or JSON. Both formats have the same fields, which docs/logs.md
+//! Formats one access log line as text or JSON. Both formats have the same fields, which docs/operations/logs.md
 //! documents.
 //!
 //! Whatever the client sent, a line is printable ASCII with a single trailing newline, and a JSON line is one
