@@ -27,6 +27,7 @@ COPY crates/control/Cargo.toml crates/control/
 COPY crates/http/Cargo.toml crates/http/
 COPY crates/import/Cargo.toml crates/import/
 COPY crates/kubernetes/Cargo.toml crates/kubernetes/
+COPY crates/models/Cargo.toml crates/models/
 COPY crates/proxy/Cargo.toml crates/proxy/
 COPY crates/site/Cargo.toml crates/site/
 COPY crates/state/Cargo.toml crates/state/

@@ -96,3 +96,42 @@ impl Decode for Decoder {
         Ok(Some(reserve_chunk(output)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use flate2::{Compression, write::GzEncoder};
+    use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+    use super::*;
+
+    fn random_chunks(rng: &mut StdRng, mut bytes: &[u8]) -> Vec<Bytes> {
+        let (mut chunks, size_max) = (Vec::new(), *[1, 7, 60, 1000].choose(rng).unwrap());
+        while !bytes.is_empty() {
+            let (chunk, rest) = bytes.split_at(rng.random_range(1..=size_max).min(bytes.len()));
+            chunks.push(Bytes::copy_from_slice(chunk));
+            bytes = rest;
+        }
+        chunks
+    }
+
+    #[test]
+    fn gzip_members_are_decoded_in_bounded_chunks() {
+        let (rng, text) = (&mut StdRng::seed_from_u64(5), "data: hello\n\n".repeat(10_000));
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(text.as_bytes()).unwrap();
+        let compressed = encoder.finish().unwrap().repeat(2);
+        for _ in 0..10 {
+            let (mut decoder, mut output) = (Decoder::new(b"gzip").unwrap(), Vec::new());
+            for chunk in random_chunks(rng, &compressed) {
+                decoder.set_input(chunk);
+                while let Some(decoded) = decoder.next_chunk().unwrap() {
+                    assert!(decoded.len() <= 32 << 10);
+                    output.extend_from_slice(&decoded);
+                }
+            }
+            assert!(decoder.is_complete() && output == text.repeat(2).as_bytes());
+        }
+    }
+}

@@ -50,7 +50,6 @@ mod files;
 pub mod internal;
 mod limiter;
 mod listeners;
-mod models;
 mod policy;
 pub mod reloading;
 mod reports;

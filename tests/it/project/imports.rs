@@ -44,7 +44,6 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "upstream",
             "spool",
             "files",
-            "models",
             "routing",
             "exchange",
             "downstream",

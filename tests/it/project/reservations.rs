@@ -44,7 +44,7 @@ fn every_buffer_of_the_data_plane_holds_a_reservation() {
     let structs = Regex::new(r"(?ms)^(?:pub\S* )?struct (\w+)[^\n;]*(?:;$|\{$.*?^\})").unwrap();
     let buffer = Regex::new(r"Vec<u8>|\bBytesMut\b").unwrap();
     let mut unreserved = BTreeSet::new();
-    for file in ["crates/http/src", "crates/proxy/src"].iter().flat_map(sources) {
+    for file in ["crates/http/src", "crates/models/src", "crates/proxy/src"].iter().flat_map(sources) {
         let source = std::fs::read_to_string(file).unwrap();
         for found in structs.captures_iter(&source) {
             if buffer.is_match(&found[0]) && !found[0].contains("Reservation") {

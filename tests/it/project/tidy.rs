@@ -20,6 +20,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "crates/control/src",
     "crates/http/src",
     "crates/import/src",
+    "crates/models/src",
     "crates/proxy/src",
     "crates/site/src",
     "crates/state/src",

@@ -31,7 +31,6 @@ use crate::{
         context::RequestContext,
         reply::{BodyOrigin, EndpointBody, PolicyResponse, Reply, ReplyBody, TransformedBody},
     },
-    models,
     upstream::connection::Connection,
 };
 
@@ -249,7 +248,7 @@ impl RequestContext {
             alt_svc::announce(response, port);
         }
         if self.is_for_model {
-            models::headers::prevent_long_retry(response);
+            gogate_models::headers::prevent_long_retry(response);
         }
         if let Some(edits) = &self.share_edits {
             edits.edit_response(response);
@@ -294,7 +293,7 @@ impl RequestContext {
             page
         } else if self.is_for_model {
             let is_stream = self.record.model_call.as_ref().is_some_and(|call| call.is_stream);
-            models::errors::error_response(error, self.request_id(), is_stream).map(LocalBody::Full)
+            gogate_models::errors::error_response(error, self.request_id(), is_stream).map(LocalBody::Full)
         } else {
             error.response(self.request_id()).map(LocalBody::Full)
         };

@@ -22,7 +22,6 @@ use super::{
 use crate::{
     auth::credential::remove_reserved_headers,
     exchange::{client::Client, context::RequestContext},
-    models,
     policy::{self, RoutePolicies},
     routing::{
         action::{Action, CompiledRoute},
@@ -100,7 +99,7 @@ impl<'a> RoutedRequest<'a> {
         context.record.metrics = Rc::clone(&view.metrics[route.counted]);
         context.is_for_model = route.models().is_some();
         if context.is_for_model {
-            models::headers::remove_account_headers(&mut parts.headers);
+            gogate_models::headers::remove_account_headers(&mut parts.headers);
         }
         let body_bytes_min = body.and_then(ClientBody::length).unwrap_or(0);
         let own_bytes_max = policies.and_then(|policies| policies.body_bytes_max());

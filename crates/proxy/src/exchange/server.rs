@@ -16,8 +16,9 @@ use gogate_http::worker::Worker;
 use tokio::sync::Notify;
 
 use super::{
-    admission::stream_loops::OpenHellos, record::redirect_loops::RecentRedirects,
-    stages::models::response_ids::ResponseIdKey,
+    admission::stream_loops::OpenHellos,
+    record::redirect_loops::RecentRedirects,
+    stages::models::{background_slots::BackgroundSlots, response_ids::ResponseIdKey},
 };
 use crate::{
     auth::oidc::{SessionCache, SessionContext, Sessions},
@@ -27,7 +28,6 @@ use crate::{
     },
     cache::store::ResponseCache,
     files::{lookup_cache::LookupCache, sources::FileSources},
-    models::background_slots::BackgroundSlots,
     routing::{table::RoutingTable, view::View},
     spool::SpoolSpace,
     upstream::{LocalUpstream, fastcgi::links::LinkResolver, forbidden::ForbiddenAddresses, target::Target},

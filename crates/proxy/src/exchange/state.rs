@@ -6,6 +6,7 @@ use bytes::Bytes;
 use gogate_config::document::Balance;
 use gogate_consumers::Consumer;
 use gogate_http::head::protocol::Capabilities;
+use gogate_models::api::KEY_HEADERS;
 use http::{HeaderMap, header, request::Parts};
 
 use super::{
@@ -24,7 +25,6 @@ use crate::{
         routed::RoutedRequest,
     },
     files::{request::FileRequest, route::FileRoute},
-    models::api::KEY_HEADERS,
     policy::{Caller, PolicyInput, ResponsePolicies, RoutePolicies, Sender},
     routing::{action::Action, view::View},
     upstream::{

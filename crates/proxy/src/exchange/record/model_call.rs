@@ -12,15 +12,13 @@ use std::{
 
 use gogate_consumers::{PricedTokens, TokenReservation, UsageTarget};
 use gogate_http::worker::metrics::RouteMetrics;
+use gogate_models::usage::{Estimate, ResponseStatus, UsageTally, Work};
 use gogate_telemetry::access_log::ModelFields;
 use http::StatusCode;
 use opentelemetry::KeyValue;
 
 use crate::{
-    models::{
-        background_slots::BackgroundSlot,
-        usage::{Estimate, ResponseStatus, UsageTally, Work},
-    },
+    exchange::stages::models::background_slots::BackgroundSlot,
     upstream::outcome::{HealthEffect, Outcome},
 };
 

@@ -5,6 +5,13 @@ use std::{ops::Range, rc::Rc, sync::Arc, time::Instant};
 use bytes::Bytes;
 use gogate_consumers::{TokenEstimate, TokenReservation};
 use gogate_http::worker::error::{ProxyError, TokenExcess};
+use gogate_models::{
+    api::{Api, MODEL_HEADERS, Streaming},
+    listing::{self, ListingRequest},
+    path,
+    request::{ModelRequest, ReferenceKind, RequestScanner},
+    usage::Estimate,
+};
 use http::Method;
 
 use super::{
@@ -18,13 +25,6 @@ use crate::{
         reply::Reply,
         stage::{Next, Stage},
         state::Exchange,
-    },
-    models::{
-        api::{Api, MODEL_HEADERS, Streaming},
-        listing::{self, ListingRequest},
-        path,
-        request::{ModelRequest, ReferenceKind, RequestScanner},
-        usage::Estimate,
     },
     policy::TokenAccount,
     routing::action::models::{ModelRoute, ModelTarget},

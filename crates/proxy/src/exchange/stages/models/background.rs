@@ -11,6 +11,11 @@ use gogate_consumers::{
     PartitionRule, PeriodUnit, TokenEstimate, TokenLimits, TokenReservation, UsageTarget,
 };
 use gogate_http::{framing::response::ResponsePart, worker::metrics::RouteMetrics};
+use gogate_models::{
+    headers,
+    reader::{BodyFormat, ResponseReader},
+    usage::{Estimate, ResponseStatus, UsageTally},
+};
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 use tokio::{
@@ -22,11 +27,6 @@ use tracing::warn;
 use super::pending::{PendingFile, PendingResponse};
 use crate::{
     exchange::{record::model_call::ModelCall, server::Server},
-    models::{
-        headers,
-        reader::{BodyFormat, ResponseReader},
-        usage::{Estimate, ResponseStatus, UsageTally},
-    },
     upstream::{EndpointQuery, body::RequestBody, outcome::Status, outgoing::OutgoingRequest},
 };
 

@@ -15,6 +15,12 @@ use gogate_http::{
     memory::{Kind, ReservedVec},
     worker::error::ProxyError,
 };
+use gogate_models::{
+    fault::Fault,
+    headers,
+    reader::{BodyFormat, ResponseReader},
+    replacer::Replacer,
+};
 use http::{StatusCode, header, response};
 use http_body::{Body, Frame};
 use tokio::time::{Sleep, sleep};
@@ -27,12 +33,6 @@ use crate::{
         client::Client,
         record::model_call::ModelCall,
         reply::{EndpointBody, ReplyBody},
-    },
-    models::{
-        fault::Fault,
-        headers,
-        reader::{BodyFormat, ResponseReader},
-        replacer::Replacer,
     },
     upstream::{
         SelectedEndpoint,

@@ -5,17 +5,17 @@ use std::{ops::Range, rc::Rc};
 use bytes::Bytes;
 use gogate_config::document::Provider;
 use gogate_http::worker::error::ProxyError;
+use gogate_models::{
+    api::MODEL_HEADERS,
+    headers, path,
+    request::{ModelRequest, ReferenceKind},
+};
 use http::{HeaderMap, HeaderValue, Uri};
 use opentelemetry::KeyValue;
 
 use super::response_ids::{IdSealer, StoredResponse};
 use crate::{
     exchange::record::{model_call::ModelCall, trace::SpanLabel},
-    models::{
-        api::MODEL_HEADERS,
-        headers, path,
-        request::{ModelRequest, ReferenceKind},
-    },
     routing::action::models::{ModelRoute, ModelTarget},
 };
 

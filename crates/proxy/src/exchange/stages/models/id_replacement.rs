@@ -1,9 +1,9 @@
 //! Finds a provider's id in a response, and builds the replacer for that id.
 
+use gogate_models::{replacer::Replacer, usage::UsageTally};
 use memchr::{memchr, memmem};
 
 use super::response_ids::{IdSealer, StoredResponse};
-use crate::models::{replacer::Replacer, usage::UsageTally};
 
 /// An id of this length cannot occur in a text by chance, so it is also replaced within messages.
 const UNIQUE_ID_BYTES_MIN: usize = 24;

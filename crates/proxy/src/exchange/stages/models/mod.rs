@@ -2,6 +2,7 @@
 
 mod admission;
 pub(crate) mod background;
+pub(in crate::exchange) mod background_slots;
 mod body;
 pub(crate) mod dispatch;
 mod id_replacement;

@@ -9,6 +9,13 @@ use std::{
 use gogate_config::document::Service;
 use gogate_consumers::ConsumerId;
 use gogate_http::worker::error::ProxyError;
+use gogate_models::{
+    api::ACCOUNT_HEADERS,
+    fault::Fault,
+    headers::{has_long_delay, is_retried_by_sdks},
+    path,
+    retry_after::requested_delay,
+};
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderMap, StatusCode, Uri};
 
@@ -26,13 +33,6 @@ use crate::{
         stage::{Next, Stage},
         stages::affinity::Affinity,
         state::Exchange,
-    },
-    models::{
-        api::ACCOUNT_HEADERS,
-        fault::Fault,
-        headers::{has_long_delay, is_retried_by_sdks},
-        path,
-        retry_after::requested_delay,
     },
     routing::action::models::ModelTarget,
     upstream::{LocalUpstream, SelectedEndpoint, body::RequestBody, outcome::Outcome},

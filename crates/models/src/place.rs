@@ -7,10 +7,12 @@ const KEY_BYTES_MAX: usize = 192;
 
 /// The meaning of a string that the gateway must check, and may have to replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReferenceKind {
+pub enum ReferenceKind {
+    /// The name of a model, such as a fallback or the model of a tool.
     Model,
     /// The id of the stored response that the request continues.
     ContinuedId,
+    /// The id of a stored response that the request refers to without continuing it.
     MentionedId,
 }
 

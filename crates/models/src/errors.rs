@@ -6,11 +6,7 @@ use http::{HeaderValue, Response, header};
 use serde_json::json;
 
 /// Renders an error of a route with `models`.
-pub(crate) fn error_response(
-    error: &ProxyError,
-    request_id: &HeaderValue,
-    is_stream: bool,
-) -> Response<Bytes> {
+pub fn error_response(error: &ProxyError, request_id: &HeaderValue, is_stream: bool) -> Response<Bytes> {
     let (mut response, info) = (error.response(request_id), error.report_info());
     // A whole response that has timed out is charged, and would probably take as long again.
     let is_too_slow = *error == ProxyError::UpstreamTimeout && !is_stream;

@@ -13,8 +13,9 @@ const WITHHELD_BYTES_MAX: usize = 16 << 10;
 
 const DATA_FIELD: &[u8] = b"data:";
 
+/// The way in which a response body contains its JSON objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BodyFormat {
+pub enum BodyFormat {
     /// One JSON object.
     Whole,
     /// One JSON object with an error.
@@ -22,11 +23,15 @@ pub(crate) enum BodyFormat {
     /// One JSON object on each line.
     Lines,
     /// Server-sent events.
-    Events { hides_usage: bool },
+    Events {
+        /// Whether the event that only reports the usage is removed, because the client has not requested it.
+        hides_usage: bool,
+    },
 }
 
+/// Scans a response body chunk by chunk, and records the content of its objects in a [`UsageTally`].
 #[derive(Debug)]
-pub(crate) struct ResponseReader {
+pub struct ResponseReader {
     format: BodyFormat,
     /// The scanner of the current object, or `None` if that object is invalid.
     scanner: Option<Scanner>,
@@ -59,7 +64,8 @@ enum EventState {
 }
 
 impl ResponseReader {
-    pub(crate) fn new(format: BodyFormat) -> Self {
+    /// Creates a reader for the start of a body, which must already be decompressed.
+    pub fn new(format: BodyFormat) -> Self {
         Self {
             format,
             scanner: Some(Scanner::default()),
@@ -71,7 +77,7 @@ impl ResponseReader {
     }
 
     /// Reads the next chunk, and returns the bytes that the client receives now.
-    pub(crate) fn read(&mut self, chunk: Bytes, tally: &mut UsageTally) -> Bytes {
+    pub fn read(&mut self, chunk: Bytes, tally: &mut UsageTally) -> Bytes {
         let mut rest = &chunk[..];
         match self.format {
             BodyFormat::Whole | BodyFormat::Error | BodyFormat::Lines => self.read_objects(rest, tally),
@@ -85,12 +91,13 @@ impl ResponseReader {
         chunk
     }
 
-    pub(crate) fn is_inside_object(&self) -> bool {
+    /// Returns whether the chunks so far end in the middle of a JSON object.
+    pub fn is_inside_object(&self) -> bool {
         self.scanner.as_ref().is_some_and(|own| own.has_begun() && !own.is_complete())
     }
 
     /// Returns the withheld bytes of an event that the end of the body has left unfinished.
-    pub(crate) fn finish(&mut self, tally: &mut UsageTally) -> Bytes {
+    pub fn finish(&mut self, tally: &mut UsageTally) -> Bytes {
         let withheld = self.withheld.take();
         if self.end_object(tally) { Bytes::new() } else { withheld.freeze() }
     }

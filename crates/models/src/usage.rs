@@ -36,42 +36,53 @@ const PREAMBLE_EVENTS: [&[u8]; 9] = [
 
 /// The tokens that a request is expected to use at most.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Estimate {
-    pub(crate) input: u64,
-    pub(crate) output: u64,
-    /// The number of prompts, and of the outputs for each prompt.
-    pub(crate) prompts: u64,
-    pub(crate) choices: u64,
+pub struct Estimate {
+    /// The input tokens, estimated from the size of the body.
+    pub input: u64,
+    /// The output limit of all choices together.
+    pub output: u64,
+    /// The number of prompts, which exceeds 1 only in a batch for a completions API.
+    pub prompts: u64,
+    /// The number of outputs for each prompt.
+    pub choices: u64,
     /// Whether the provider continues to generate after its response has ended.
-    pub(crate) is_background: bool,
+    pub is_background: bool,
 }
 
 /// The tokens of the requested model for which an attempt is charged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Usage {
-    pub(crate) tokens: PricedTokens,
-    pub(crate) is_estimated: bool,
+pub struct Usage {
+    /// The counts, divided by the prices that apply to them.
+    pub tokens: PricedTokens,
+    /// Whether the gateway has estimated a count that the provider has not reported.
+    pub is_estimated: bool,
 }
 
 /// The work that a provider has done for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub enum Work {
     /// The provider has done no work beyond what it has reported.
     Refused,
     /// The response has not been read to its end. The model has worked for `unseen` without sending output.
     Interrupted {
+        /// The time for which hidden output, such as reasoning, is estimated.
         unseen: Duration,
     },
+    /// The response has been read to its end.
     Complete,
 }
 
 /// The `status` of a response of OpenAI's responses API.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum ResponseStatus {
+pub enum ResponseStatus {
+    /// The model has not begun to work.
     Queued,
+    /// The model is working, or the response has reported no status.
     #[default]
     InProgress,
+    /// The response was cancelled before it had finished.
     Cancelled,
+    /// Any other status, such as `completed`, `incomplete` or `failed`.
     Ended,
 }
 
@@ -86,14 +97,14 @@ impl ResponseStatus {
     }
 
     /// Returns whether the provider has stopped working.
-    pub(crate) fn is_final(self) -> bool {
+    pub fn is_final(self) -> bool {
         matches!(self, Self::Cancelled | Self::Ended)
     }
 }
 
 /// What the objects of a response have reported so far. An object is a whole body, a line, or the data of an event.
 #[derive(Debug, Default)]
-pub(crate) struct UsageTally {
+pub struct UsageTally {
     counts: ReportedCounts,
     /// The estimated tokens of the text that has arrived since the output was last reported.
     unreported_output: u64,
@@ -103,21 +114,22 @@ pub(crate) struct UsageTally {
     /// Whether the output was reported by anything but Anthropic's `message_start`, whose count is only a placeholder.
     is_output_reported: bool,
     /// The cause of the error that the body has reported.
-    pub(crate) fault: Option<Fault>,
+    pub fault: Option<Fault>,
     /// Whether anything but a preamble has arrived before an error.
-    pub(crate) has_output: bool,
+    pub has_output: bool,
     /// Whether the body must be an answer of a model that generates text, so that any other object is an error.
-    pub(crate) expects_answer: bool,
-    pub(crate) status: ResponseStatus,
+    pub expects_answer: bool,
+    /// The latest status that the body has reported.
+    pub status: ResponseStatus,
     /// Whether the model has finished its output, and the rest of the response may still report the usage.
-    pub(crate) awaits_usage: bool,
+    pub awaits_usage: bool,
     /// The number of choices that have reported a `finish_reason`.
     finished_choices: u64,
     /// The size of the objects that could not be parsed.
     unreadable_bytes: u64,
     object: ObjectSummary,
     /// The provider's names for the response, if they are wanted.
-    pub(crate) names: Option<Box<ResponseNames>>,
+    pub names: Option<Box<ResponseNames>>,
 }
 
 /// The choices of a whole response. llama.cpp reports only the usage of the first choice.
@@ -144,12 +156,15 @@ impl BatchSummary {
 
 /// The first 64 bytes of each name.
 #[derive(Debug, Default)]
-pub(crate) struct ResponseNames {
-    pub(crate) id: Option<String>,
-    pub(crate) previous_id: Option<String>,
-    pub(crate) model: Option<String>,
+pub struct ResponseNames {
+    /// The provider's id of this response.
+    pub id: Option<String>,
+    /// The provider's id of the stored response that this response continues.
+    pub previous_id: Option<String>,
+    /// The provider's name for the model that has responded.
+    pub model: Option<String>,
     /// Whether the object with the id has ended.
-    pub(crate) are_complete: bool,
+    pub are_complete: bool,
 }
 
 /// What the current object has contained so far.
@@ -316,28 +331,29 @@ impl UsageTally {
     }
 
     /// Returns the reported output, and the estimate of the text that has arrived since.
-    pub(crate) fn seen_output(&self) -> u64 {
+    pub fn seen_output(&self) -> u64 {
         self.counts.of_own_model().output + self.unreported_output
     }
 
-    pub(crate) fn forget_counts(&mut self) {
+    /// Discards the counts that have been reported so far, so that they are not charged.
+    pub fn forget_counts(&mut self) {
         self.counts = ReportedCounts::default();
     }
 
     /// Records that the model has generated its whole output, although the response has not been read yet.
-    pub(crate) fn mark_generated(&mut self) {
+    pub fn mark_generated(&mut self) {
         self.awaits_usage = true;
     }
 
     /// Returns whether all choices of the request have finished, and the usage has not arrived yet.
-    pub(crate) fn is_usage_due(&self, estimate: Estimate) -> bool {
+    pub fn is_usage_due(&self, estimate: Estimate) -> bool {
         self.awaits_usage
             && !self.is_output_reported
             && self.finished_choices >= estimate.prompts.saturating_mul(estimate.choices)
     }
 
     /// Records bytes of the response that cannot be parsed, and that may therefore be generated output.
-    pub(crate) fn add_unreadable(&mut self, bytes: usize) {
+    pub fn add_unreadable(&mut self, bytes: usize) {
         self.unreadable_bytes += bytes as u64;
         self.has_output |= self.fault.is_none() && self.unreadable_bytes > END_MARKER_BYTES;
         // No usage follows a stream's `[DONE]`, at which the SDKs close the connection.
@@ -345,18 +361,18 @@ impl UsageTally {
     }
 
     /// Returns the input and output that have been reported, or `None` if the output has not.
-    pub(crate) fn reported_total(&self) -> Option<u64> {
+    pub fn reported_total(&self) -> Option<u64> {
         let tokens = self.counts.of_own_model();
         self.is_output_reported.then_some(tokens.input + tokens.output)
     }
 
     /// Returns the tokens of the other models that the provider has run, with its names for those models.
-    pub(crate) fn other_models(&self) -> impl Iterator<Item = (Arc<str>, PricedTokens)> {
+    pub fn other_models(&self) -> impl Iterator<Item = (Arc<str>, PricedTokens)> {
         self.counts.of_other_models()
     }
 
     /// Returns the reported usage, with estimates for what is missing.
-    pub(crate) fn usage(&mut self, estimate: Estimate, work: Work) -> Usage {
+    pub fn usage(&mut self, estimate: Estimate, work: Work) -> Usage {
         self.end_object();
         self.counts.add_up_choices(estimate.prompts, estimate.choices);
         let (tokens, has_input) = (self.counts.of_own_model(), self.counts.has_input());

@@ -17,7 +17,7 @@ pub(super) enum Cost {
 
 /// Specifies when an API responds with a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Streaming {
+pub enum Streaming {
     /// The API streams its response only if the request's body contains `"stream": true`.
     OnRequest,
     /// The API always streams its response, as JSON that the gateway can read.
@@ -26,16 +26,18 @@ pub(crate) enum Streaming {
     Binary,
 }
 
+/// The properties of one API, such as chat completions or embeddings.
 #[derive(Debug)]
-pub(crate) struct Api {
+pub struct Api {
     /// The ends of the API's paths.
     paths: &'static [&'static str],
     pub(super) cost: Cost,
-    pub(crate) streaming: Streaming,
+    /// When the response is a stream, and whether the gateway can read that stream.
+    pub streaming: Streaming,
     /// The value of OpenTelemetry's `gen_ai.operation.name`.
-    pub(crate) operation: &'static str,
+    pub operation: &'static str,
     /// The value of OpenTelemetry's `gen_ai.provider.name`, which names the origin of the format.
-    pub(crate) origin: &'static str,
+    pub origin: &'static str,
     /// Whether a stream reports its usage only if the request has `stream_options.include_usage`.
     pub(super) needs_usage_option: bool,
     /// Whether the provider stores the response, unless the request has `store: false`.
@@ -210,14 +212,13 @@ pub(super) const LINKED_MEDIA_PLACES: [&str; 7] = [
 ];
 
 /// The headers in which the SDKs of Azure, Google and Anthropic send their key.
-pub(crate) const KEY_HEADERS: [&str; 3] = ["api-key", "x-goog-api-key", "x-api-key"];
+pub const KEY_HEADERS: [&str; 3] = ["api-key", "x-goog-api-key", "x-api-key"];
 
 /// The request headers that select a model.
-pub(crate) const MODEL_HEADERS: [&str; 2] =
-    ["azureml-model-deployment", "x-ms-oai-image-generation-deployment"];
+pub const MODEL_HEADERS: [&str; 2] = ["azureml-model-deployment", "x-ms-oai-image-generation-deployment"];
 
 /// The headers that select or reveal the account that pays. They cross the gateway in neither direction.
-pub(crate) const ACCOUNT_HEADERS: [&str; 6] = [
+pub const ACCOUNT_HEADERS: [&str; 6] = [
     "openai-organization",
     "openai-project",
     "anthropic-organization-id",
@@ -231,12 +232,13 @@ pub(super) const PROVIDER_HEADER_PREFIXES: [&str; 5] =
     ["x-ratelimit-", "anthropic-ratelimit-", "anthropic-priority-", "alt-svc", "strict-transport-security"];
 
 impl Api {
-    pub(crate) fn of_path(path: &str) -> &'static Self {
+    /// Identifies an API by the end of a path. An unknown API is assumed to cost input and output tokens.
+    pub fn of_path(path: &str) -> &'static Self {
         APIS.iter().find(|api| api.start_in(path).is_some()).unwrap_or(&UNKNOWN)
     }
 
     /// Returns whether the API generates text in a format that the gateway knows.
-    pub(crate) fn generates_text(&self) -> bool {
+    pub fn generates_text(&self) -> bool {
         matches!(self.operation, "chat" | "text_completion")
     }
 

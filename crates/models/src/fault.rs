@@ -7,8 +7,10 @@ use super::{json::Value, key::Key};
 
 /// The party that has caused an error. If the members of an error disagree, the later variant applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fault {
+pub enum Fault {
+    /// The error does not reveal its cause.
     Unknown,
+    /// The request is invalid.
     Client,
     /// The prompt exceeds the model's context window.
     Context,
@@ -20,7 +22,9 @@ pub(crate) enum Fault {
     RateLimit,
     /// The provider lacks the target's model, or does not let the account use it.
     Model,
+    /// The provider is overloaded or unavailable.
     Provider,
+    /// The provider refuses the gateway's key, or the account has no credit.
     Account,
 }
 
@@ -113,7 +117,7 @@ fn find_in(table: &[(Fault, &[&str])], matches: impl Fn(&[u8]) -> bool) -> Optio
 
 impl Fault {
     /// Returns `None` unless the status is an error that another provider might not have, or is the client's fault.
-    pub(crate) fn of_status(status: StatusCode) -> Option<Self> {
+    pub fn of_status(status: StatusCode) -> Option<Self> {
         match status.as_u16() {
             // Each hop of a loop would multiply the requests.
             ..=399 | 508 => None,
@@ -129,12 +133,12 @@ impl Fault {
 
     /// Returns whether a status does not show who is at fault. Unless its error blames the request, such a status comes from a firewall,
     /// from a proxy whose model server has stopped, or from a provider that no longer offers the model.
-    pub(crate) fn is_ambiguous(status: StatusCode) -> bool {
+    pub fn is_ambiguous(status: StatusCode) -> bool {
         matches!(status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND | StatusCode::GONE)
     }
 
     /// Returns whether a status and its error, if it has one, report that the request is invalid.
-    pub(crate) fn blames_request(status: StatusCode, reported: Option<Self>) -> bool {
+    pub fn blames_request(status: StatusCode, reported: Option<Self>) -> bool {
         matches!(
             status,
             StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY

@@ -8,7 +8,7 @@ use http::HeaderMap;
 const DELAY_MAX: Duration = Duration::from_secs(3600);
 
 /// Returns the delay in `retry-after-ms`, which OpenAI and Azure send, or else in `Retry-After`.
-pub(crate) fn requested_delay(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+pub fn requested_delay(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = |name: &str| headers.get(name)?.to_str().ok();
     let number = |text: &str, unit: f64| Duration::try_from_secs_f64(text.parse::<f64>().ok()? * unit).ok();
     let delay = text("retry-after-ms").and_then(|text| number(text, 0.001)).or_else(|| {

@@ -10,7 +10,7 @@ use gogate_http::{
     worker::error::ProxyError,
 };
 
-pub(crate) use super::place::ReferenceKind;
+pub use super::place::ReferenceKind;
 use super::{
     api::{Api, Cost, OUTPUT_LIMIT_PLACES, Streaming},
     json::{Item, Scanner, Value, is_whitespace},
@@ -39,35 +39,40 @@ const AMBIGUOUS: &str =
 
 /// The body of a request, with what the gateway has read from it.
 #[derive(Debug)]
-pub(crate) struct ModelRequest {
+pub struct ModelRequest {
     body: Bytes,
-    pub(crate) api: &'static Api,
+    /// The API that the request's path selects.
+    pub api: &'static Api,
     /// The top-level `model`, which Azure's clients may omit.
-    pub(crate) model: Option<Reference>,
+    pub model: Option<Reference>,
     /// The other models, and the stored responses, that the body names.
-    pub(crate) references: Vec<Reference>,
+    pub references: Vec<Reference>,
     /// The estimated input that the request adds to its conversation, or `None` if the provider does not store the response.
-    pub(crate) stored_tokens: Option<u64>,
-    pub(crate) is_stream: bool,
+    pub stored_tokens: Option<u64>,
+    /// Whether the response will be a stream, because the body requests one or the API always sends one.
+    pub is_stream: bool,
     /// The client's limit on the output of one choice.
-    pub(crate) max_tokens: Option<u64>,
-    pub(crate) estimate: Estimate,
+    pub max_tokens: Option<u64>,
+    /// The tokens to reserve, derived from the body's size and its output limits.
+    pub estimate: Estimate,
     /// The edit that makes the provider report the usage of a stream, unless the client has requested that itself.
     usage_edit: Option<(Range<usize>, &'static str)>,
 }
 
 /// A string in the body that names a model or a stored response.
 #[derive(Debug)]
-pub(crate) struct Reference {
-    pub(crate) kind: ReferenceKind,
-    pub(crate) name: String,
+pub struct Reference {
+    /// The meaning of the string, which follows from the keys that lead to it.
+    pub kind: ReferenceKind,
+    /// The string with its escapes decoded.
+    pub name: String,
     /// The position of the string, without its quotes.
     range: Range<usize>,
 }
 
 /// Reads a body in several steps, so that a large body does not delay the other requests of the worker.
 #[derive(Debug)]
-pub(crate) struct RequestScanner {
+pub struct RequestScanner {
     body: Bytes,
     scanned: usize,
     scanner: Scanner,
@@ -117,12 +122,13 @@ enum UsageOption {
 }
 
 impl RequestScanner {
-    pub(crate) fn new(body: Bytes) -> Self {
+    /// Takes a complete body. Call [`Self::advance`] until it returns `true`, and then [`Self::finish`].
+    pub fn new(body: Bytes) -> Self {
         Self { body, scanned: 0, scanner: Scanner::default(), settings: Settings::default() }
     }
 
     /// Scans up to `bytes_max` more bytes. Returns whether the scan has ended.
-    pub(crate) fn advance(&mut self, bytes_max: usize) -> bool {
+    pub fn advance(&mut self, bytes_max: usize) -> bool {
         let Self { body, scanned, scanner, settings } = self;
         let chunk = &body[*scanned..body.len().min(scanned.saturating_add(bytes_max))];
         let Ok(count) = scanner.scan(chunk, &mut |item| settings.read(&item, body)) else { return true };
@@ -130,7 +136,8 @@ impl RequestScanner {
         scanner.is_complete() || *scanned == body.len()
     }
 
-    pub(crate) fn finish(self, api: &'static Api) -> Result<ModelRequest, ProxyError> {
+    /// Returns the scanned request, or an error if the body is invalid or ambiguous.
+    pub fn finish(self, api: &'static Api) -> Result<ModelRequest, ProxyError> {
         let Self { body, scanned, scanner, mut settings } = self;
         let is_object = scanner.is_complete() && body[scanned..].iter().copied().all(is_whitespace);
         if !is_object || str::from_utf8(&body).is_err() {
@@ -333,18 +340,18 @@ impl UsageOption {
 
 impl ModelRequest {
     /// Returns the output that the request must be able to pay for, or `None` if its only choice has no limit.
-    pub(crate) fn output_max(&self) -> Option<u64> {
+    pub fn output_max(&self) -> Option<u64> {
         Some(self.estimate.output)
             .filter(|output| self.max_tokens.is_some() || *output != DEFAULT_OUTPUT_TOKENS)
     }
 
     /// Returns whether the gateway must request the usage of a stream, in an event that the client does not expect.
-    pub(crate) fn hides_usage_event(&self) -> bool {
+    pub fn hides_usage_event(&self) -> bool {
         self.usage_edit.is_some()
     }
 
     /// Returns the chunks of the body for a target, with new names for some of its references. The names must need no escaping.
-    pub(crate) fn body_for<'a>(
+    pub fn body_for<'a>(
         &self,
         names: impl Iterator<Item = (&'a Reference, &'a str)>,
         requests_usage: bool,

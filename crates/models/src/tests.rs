@@ -1,12 +1,8 @@
 //! Tests the readers of requests and responses with examples, and with seeded random input against `serde_json`.
 
-use std::{
-    io::Write,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use flate2::{Compression, write::GzEncoder};
 use gogate_consumers::PricedTokens;
 use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -25,7 +21,6 @@ use super::{
     retry_after::requested_delay,
     usage::{Estimate, Usage, UsageTally, Work},
 };
-use crate::decoder::{Decode, Decoder};
 
 const ESTIMATE: Estimate = Estimate { input: 500, output: 200, prompts: 1, choices: 1, is_background: false };
 const EVENTS: BodyFormat = BodyFormat::Events { hides_usage: false };
@@ -428,25 +423,6 @@ fn the_key_is_masked_in_any_chunks() {
         }
         output.extend(mask.apply(Bytes::new(), true));
         assert_eq!(String::from_utf8_lossy(&output), text.replace(key, &"*".repeat(key.len())));
-    }
-}
-
-#[test]
-fn gzip_members_are_decoded_in_bounded_chunks() {
-    let (rng, text) = (&mut StdRng::seed_from_u64(5), "data: hello\n\n".repeat(10_000));
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-    encoder.write_all(text.as_bytes()).unwrap();
-    let compressed = encoder.finish().unwrap().repeat(2);
-    for _ in 0..10 {
-        let (mut decoder, mut output) = (Decoder::new(b"gzip").unwrap(), Vec::new());
-        for chunk in random_chunks(rng, &compressed) {
-            decoder.set_input(chunk);
-            while let Some(decoded) = decoder.next_chunk().unwrap() {
-                assert!(decoded.len() <= 32 << 10);
-                output.extend_from_slice(&decoded);
-            }
-        }
-        assert!(decoder.is_complete() && output == text.repeat(2).as_bytes());
     }
 }
 

@@ -19,7 +19,7 @@ const CONTENT_KEY_BYTES_MIN: usize = 12;
 
 /// Removes the client's choice of an account. This precedes the policies, so that `request_headers` can make that choice.
 #[cold]
-pub(crate) fn remove_account_headers(headers: &mut HeaderMap) {
+pub fn remove_account_headers(headers: &mut HeaderMap) {
     remove_matching(headers, |name, _| api::ACCOUNT_HEADERS.contains(&name));
 }
 
@@ -31,7 +31,8 @@ fn remove_matching(headers: &mut HeaderMap, is_removed: impl Fn(&str, &HeaderVal
     }
 }
 
-pub(crate) fn prepare_request(headers: &mut HeaderMap, provider: Option<&Provider>) {
+/// Replaces the client's key with the provider's, and makes the provider read and send uncompressed JSON.
+pub fn prepare_request(headers: &mut HeaderMap, provider: Option<&Provider>) {
     // The last two could make the provider decode the request differently than the gateway, or send only part of the response.
     remove_matching(headers, |name, _| {
         api::KEY_HEADERS.contains(&name) || matches!(name, "content-encoding" | "range")
@@ -48,13 +49,13 @@ pub(crate) fn prepare_request(headers: &mut HeaderMap, provider: Option<&Provide
 }
 
 /// Returns the provider's key if it must be masked in a response with this status. Some providers quote the key in their errors.
-pub(crate) fn masked_key(provider: Option<&Provider>, status: StatusCode) -> Option<&str> {
+pub fn masked_key(provider: Option<&Provider>, status: StatusCode) -> Option<&str> {
     let bytes_min = if status.is_success() { CONTENT_KEY_BYTES_MIN } else { ERROR_KEY_BYTES_MIN };
     provider.map(|provider| provider.key.0.as_str()).filter(|key| key.len() >= bytes_min)
 }
 
 /// Removes the response headers that concern the gateway's account instead of the client.
-pub(crate) fn prepare_response(headers: &mut HeaderMap, status: StatusCode, provider: Option<&Provider>) {
+pub fn prepare_response(headers: &mut HeaderMap, status: StatusCode, provider: Option<&Provider>) {
     let key = masked_key(provider, status);
     let is_private = |name: &str, value: &HeaderValue| {
         name == "set-cookie"
@@ -69,7 +70,7 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, status: StatusCode, prov
 }
 
 /// Returns the format of a response body. Ollama sends lines of JSON even if the request has no `stream`.
-pub(crate) fn body_format(headers: &HeaderMap, requests_stream: bool, hides_usage: bool) -> BodyFormat {
+pub fn body_format(headers: &HeaderMap, requests_stream: bool, hides_usage: bool) -> BodyFormat {
     let media_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     if is_event_stream(media_type) || (requests_stream && memmem::find(media_type, b"json").is_none()) {
         BodyFormat::Events { hides_usage }
@@ -81,18 +82,18 @@ pub(crate) fn body_format(headers: &HeaderMap, requests_stream: bool, hides_usag
 }
 
 /// Returns whether a response requests a longer delay than the SDKs should wait.
-pub(crate) fn has_long_delay(response: &HeaderMap) -> bool {
+pub fn has_long_delay(response: &HeaderMap) -> bool {
     requested_delay(response, SystemTime::now()).is_some_and(|delay| delay > SDK_WAIT_MAX)
 }
 
 /// Returns whether the SDKs repeat a request that has received this status.
-pub(crate) fn is_retried_by_sdks(status: StatusCode) -> bool {
+pub fn is_retried_by_sdks(status: StatusCode) -> bool {
     matches!(status.as_u16(), 408 | 429 | 500..)
 }
 
 /// Makes the SDKs report an error at once, instead of sleeping until a distant `Retry-After`.
 #[cold]
-pub(crate) fn prevent_long_retry(response: &mut HeaderMap) {
+pub fn prevent_long_retry(response: &mut HeaderMap) {
     if has_long_delay(response) {
         prevent_retry(response);
     }

@@ -15,12 +15,13 @@ const ESCAPED_IN_SEGMENT: &AsciiSet =
 const COLLECTIONS: [&str; 2] = ["/responses/", "/interactions/"];
 const DEPLOYMENTS: &str = "/deployments/";
 
-pub(crate) fn decode(segment: &str) -> Cow<'_, str> {
+/// Decodes the percent escapes of a path or a segment, and replaces invalid UTF-8.
+pub fn decode(segment: &str) -> Cow<'_, str> {
     percent_decode_str(segment).decode_utf8_lossy()
 }
 
 /// Returns the position of the model in a path of Azure, Gemini, Bedrock or OpenAI's old engines. These go by the path, not by the body.
-pub(crate) fn find_model(path: &str) -> Result<Option<Range<usize>>, ProxyError> {
+pub fn find_model(path: &str) -> Result<Option<Range<usize>>, ProxyError> {
     let (mut found, mut start, mut earlier) = (None, 0, ["", ""]);
     for segment in path.split('/') {
         let (follows, rest) =
@@ -48,7 +49,7 @@ fn find_collection(path: &str) -> Option<Range<usize>> {
 }
 
 /// Returns the position of the id if the request fetches, cancels or deletes a stored response.
-pub(crate) fn find_stored_response(method: &Method, path: &str) -> Option<Range<usize>> {
+pub fn find_stored_response(method: &Method, path: &str) -> Option<Range<usize>> {
     let start = find_collection(path)?.end;
     let (id, action) = path[start..].split_once('/').unwrap_or((&path[start..], ""));
     let is_known = matches!(
@@ -79,7 +80,7 @@ fn with_path(uri: &Uri, mut path: String) -> Result<Uri, ProxyError> {
 }
 
 /// Returns the URI for a target, with another name in one segment and with the provider's base path.
-pub(crate) fn for_target(
+pub fn for_target(
     uri: &Uri,
     segment: Option<(Range<usize>, &str)>,
     base_path: Option<&str>,
@@ -103,7 +104,7 @@ pub(crate) fn for_target(
 }
 
 /// Returns the URI of the response `id`, which a request to `created_at` has created.
-pub(crate) fn of_stored_response(created_at: &Uri, id: &str) -> Result<Uri, ProxyError> {
+pub fn of_stored_response(created_at: &Uri, id: &str) -> Result<Uri, ProxyError> {
     let collection = created_at.path().trim_end_matches('/');
     with_path(created_at, format!("{collection}/{}", utf8_percent_encode(id, ESCAPED_IN_SEGMENT)))
 }

@@ -9,15 +9,18 @@ use gogate_http::{
 use http::{HeaderValue, Response, header};
 use serde_json::{Value, json};
 
+/// A request for the models of a route, to which the gateway responds itself.
 #[derive(Debug)]
-pub(crate) enum ListingRequest<'a> {
+pub enum ListingRequest<'a> {
+    /// The list of all models that the client may use.
     All,
+    /// The model with this percent-decoded name.
     One(Cow<'a, str>),
 }
 
 impl<'a> ListingRequest<'a> {
     /// Returns `None` unless the path ends with `/models` or `/models/NAME`.
-    pub(crate) fn of_path(path: &'a str) -> Option<Self> {
+    pub fn of_path(path: &'a str) -> Option<Self> {
         let path = path.trim_end_matches('/');
         if path.ends_with("/models") {
             return Some(Self::All);
@@ -27,7 +30,8 @@ impl<'a> ListingRequest<'a> {
     }
 }
 
-pub(crate) fn list_response(names: &[&str]) -> LocalResponse {
+/// Renders the response to [`ListingRequest::All`], which Gemini's SDK can read too.
+pub fn list_response(names: &[&str]) -> LocalResponse {
     let data: Vec<_> = names.iter().copied().map(describe).collect();
     let for_gemini: Vec<_> = names.iter().map(|name| json!({ "name": format!("models/{name}") })).collect();
     json_response(&json!({
@@ -35,7 +39,8 @@ pub(crate) fn list_response(names: &[&str]) -> LocalResponse {
     }))
 }
 
-pub(crate) fn model_response(name: &str) -> LocalResponse {
+/// Renders the response to [`ListingRequest::One`].
+pub fn model_response(name: &str) -> LocalResponse {
     json_response(&describe(name))
 }
 

@@ -5,7 +5,8 @@ use std::fmt;
 use bytes::Bytes;
 use gogate_http::memory::{Kind, ReservedVec};
 
-pub(crate) struct Replacer {
+/// Replaces every occurrence of one text in a body, even if the text spans several chunks.
+pub struct Replacer {
     text: Box<[u8]>,
     /// Without a replacement, each byte of the text becomes an asterisk.
     replacement: Option<String>,
@@ -14,12 +15,13 @@ pub(crate) struct Replacer {
 }
 
 impl Replacer {
-    pub(crate) fn new(text: &str, replacement: Option<String>) -> Self {
+    /// Creates a replacer for `text`, which is masked with asterisks if there is no `replacement`.
+    pub fn new(text: &str, replacement: Option<String>) -> Self {
         Self { text: text.as_bytes().into(), replacement, matched: 0 }
     }
 
     /// Withholds the end of the chunk if the text may begin there, unless the chunk `is_last`.
-    pub(crate) fn apply(&mut self, chunk: Bytes, is_last: bool) -> Bytes {
+    pub fn apply(&mut self, chunk: Bytes, is_last: bool) -> Bytes {
         let text = &*self.text;
         if self.matched == 0 && find_whole_or_start(text, &chunk).is_none() {
             return chunk;
