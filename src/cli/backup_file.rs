@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_control::atomic_file::StagedFile;
 use gogate_site::{
     backup_header::BackupHeader,
     pack::{CHUNK_BYTES, PackDecoder},
@@ -78,11 +79,9 @@ pub(super) async fn save(download: Download, file: &Path) -> io::Result<Value> {
     if file == Path::new("-") {
         return verify_and_copy(download, &mut io::stdout()).await;
     }
-    let directory = file.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let mut new = tempfile::NamedTempFile::new_in(directory.unwrap_or(Path::new(".")))?;
+    let mut new = StagedFile::create(file)?;
     let summary = verify_and_copy(download, &mut new).await?;
-    new.as_file().sync_all()?;
-    new.persist(file)?;
+    new.sync()?.commit()?;
     Ok(summary)
 }
 

@@ -8,9 +8,9 @@ use std::{
 };
 
 use gogate_api as api;
+use gogate_control::atomic_file::StagedFile;
 use http::Method;
 use serde_json::json;
-use tempfile::NamedTempFile;
 
 use super::{
     CliError, Format,
@@ -46,19 +46,18 @@ fn replace_files(dir: &Path, files: [(&Path, &str, u32); 2]) -> io::Result<bool>
         if fs::read(path).is_ok_and(|old| old == content.as_bytes()) {
             continue;
         }
-        let mut file = NamedTempFile::new_in(dir)?;
+        let mut file = StagedFile::create(path)?;
         if let Some(old) = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file) {
             fchown(file.as_file(), Some(old.uid()), Some(old.gid()))?;
             mode |= old.mode() & 0o040;
         }
         file.as_file().set_permissions(Permissions::from_mode(mode))?;
         file.write_all(content.as_bytes())?;
-        file.as_file().sync_all()?;
-        staged.push((file, path));
+        staged.push(file.sync()?);
     }
     let is_changed = !staged.is_empty();
-    for (file, path) in staged {
-        file.persist(path)?;
+    for file in staged {
+        file.commit()?;
     }
     Ok(is_changed)
 }

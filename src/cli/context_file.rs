@@ -15,6 +15,7 @@ use gogate_config::{
     saved_text::without_mark,
     yaml::{self, Node, Style, Value},
 };
+use gogate_control::atomic_file;
 use serde::Serialize;
 
 use super::{CliError, Environment, output};
@@ -138,7 +139,7 @@ impl ContextFile {
         let value = serde_json::to_value(&contexts).map_err(|error| failed(error.into()))?;
         // Replace the target of a symbolic link, because tools that manage dotfiles rely on the link.
         let target = path.canonicalize().unwrap_or_else(|_| path.clone());
-        output::replace(&target, output::yaml(&value).as_bytes()).map_err(failed)?;
+        atomic_file::replace(&target, output::yaml(&value).as_bytes()).map_err(failed)?;
         Ok(result)
     }
 

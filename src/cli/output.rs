@@ -1,9 +1,8 @@
-//! Output helpers for commands: tables, JSON, YAML and atomic file replacement.
+//! Output helpers for commands: tables, JSON and YAML.
 
 use std::{
     fmt::Display,
     io::{self, IsTerminal, Write},
-    path::Path,
 };
 
 use serde_json::Value;
@@ -64,16 +63,6 @@ pub(super) fn not_found(kind: &str, name: &str, list_command: &str) -> CliError 
 
 pub(super) fn warn_of_unreached_nodes(names: &str) {
     eprintln!("warning: these nodes did not confirm the change, and apply it when they return: {names}");
-}
-
-/// Replaces `file` atomically. Only the owner can access the new file.
-pub(super) fn replace(file: &Path, content: &[u8]) -> io::Result<()> {
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let mut new = tempfile::NamedTempFile::new_in(folder.unwrap_or(Path::new(".")))?;
-    new.write_all(content)?;
-    new.as_file().sync_all()?;
-    new.persist(file)?;
-    Ok(())
 }
 
 /// A text table with a header row and aligned columns.
@@ -206,20 +195,7 @@ pub(super) fn shell_word(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
-
-    #[test]
-    fn a_replaced_file_is_accessible_only_to_its_owner() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("backup");
-        std::fs::write(&file, "old").unwrap();
-        replace(&file, b"new").unwrap();
-        assert_eq!(std::fs::read(&file).unwrap(), b"new");
-        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
-    }
 
     #[test]
     fn yaml_nests_lists_and_mappings() {

@@ -16,6 +16,7 @@ use gogate_config::{
     check,
     document::{Certificate, Directory},
 };
+use gogate_control::atomic_file;
 use serde_json::{Value, json};
 
 use super::{CliError, Environment, output, serve};
@@ -217,7 +218,7 @@ fn lock_directory_and_write_document(folder: &Path, file: &Path, document: &str)
     let lock = File::create(folder.join("proxy.lock")).map_err(failed)?;
     lock.try_lock().map_err(|_| format!("another `gogate proxy` uses {}", folder.display()))?;
     gogate_control::sources::file::disown_manual_edits(folder, document).map_err(failed)?;
-    output::replace(file, document.as_bytes()).map_err(failed)?;
+    atomic_file::replace(file, document.as_bytes()).map_err(failed)?;
     Ok(lock)
 }
 

@@ -12,12 +12,13 @@ use gogate_config::{
     check_name, sha256_hex,
     tokens::{self, Credential, Proof, ServicePattern},
 };
+use gogate_control::atomic_file::{self, StagedFile};
 use serde_json::{Value, json};
 
 use super::{
     CliError, Environment, Format,
     document_file::failure,
-    output::{Table, cell, not_found, replace, report, show, text_or_dash},
+    output::{Table, cell, not_found, report, show, text_or_dash},
 };
 
 /// Prefix that lets users and secret scanners recognize a gogate token.
@@ -169,13 +170,11 @@ fn revoke(file: &Path, name: &str, output: Format) -> Result<(), CliError> {
 fn replace_tokens_file(path: &Path, text: &str) -> std::io::Result<()> {
     let file = path.canonicalize()?;
     let old = file.metadata()?;
-    let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(&file))?;
+    let mut new = StagedFile::create(&file)?;
     new.write_all(text.as_bytes())?;
     fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
     new.as_file().set_permissions(old.permissions())?;
-    new.as_file().sync_all()?;
-    new.persist(file)?;
-    Ok(())
+    new.sync()?.commit()
 }
 
 impl NewToken {
@@ -248,5 +247,5 @@ fn append_entry(file: &Path, entry: &str) -> Result<(), CliError> {
             "nothing was written, because the new entry would make it invalid: {first}"
         )));
     }
-    replace(file, text.as_bytes()).map_err(|error| failed(error.to_string()))
+    atomic_file::replace(file, text.as_bytes()).map_err(|error| failed(error.to_string()))
 }

@@ -20,6 +20,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod atomic_file;
 pub mod backup;
 pub mod billing_calendar;
 pub mod cache_purges;

@@ -5,8 +5,7 @@
 //! submitting a file again counts nothing twice.
 
 use std::{
-    fs,
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -15,6 +14,8 @@ use std::{
 use gogate_cluster::{Metering, storage::codec};
 use gogate_consumers::{UsageBatch, UsageReport, internal::BatchWithTargets};
 use tracing::warn;
+
+use crate::atomic_file;
 
 /// The extension of a file with [`UsageReport`]s, which release 0.4.0 can read too.
 const REPORTS_EXTENSION: &str = "usage";
@@ -88,11 +89,8 @@ fn write_batches(directory: &Path, usage: &[BatchWithTargets]) -> io::Result<()>
     } else {
         (REPORTS_EXTENSION, codec::encode(&batches.iter().map(|batch| &batch.report).collect::<Vec<_>>()))
     };
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(&bytes)?;
-    file.as_file().sync_all()?;
-    file.persist(directory.join(format!("{:016x}.{extension}", first.report.reporter.process)))?;
-    Ok(())
+    let file = directory.join(format!("{:016x}.{extension}", first.report.reporter.process));
+    atomic_file::replace(&file, &bytes)
 }
 
 fn read_any_file(directory: &Path) -> Option<(PathBuf, Vec<BatchWithTargets>)> {

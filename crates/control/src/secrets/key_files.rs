@@ -6,14 +6,15 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
-    io::{self, Write},
+    io,
     path::{Path, PathBuf},
 };
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+use crate::atomic_file;
 
 /// The file in the data directory that holds the node's generated secret.
 const GENERATED_SECRET_FILE: &str = "secrets.key";
@@ -113,22 +114,17 @@ impl KeyFiles {
         let _guard = self.generation_lock.lock();
         let path = self.data_dir.join(GENERATED_SECRET_FILE);
         let text = match std::fs::read_to_string(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_generated_secret(&path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => write_generated_secret(&path),
             read => read,
         };
         let loaded =
             text.map_err(|error| error.to_string()).and_then(|text| self.replace(KeySource::Own, &text));
         loaded.map_err(|problem| format!("{}: {problem}", path.display()))
     }
+}
 
-    fn write_generated_secret(&self, path: &Path) -> io::Result<String> {
-        let text = format!("{}\n", BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
-        // A temporary file is created readable only by its owner.
-        let mut file = tempfile::NamedTempFile::new_in(&self.data_dir)?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(&self.data_dir)?.sync_all()?;
-        Ok(text)
-    }
+fn write_generated_secret(path: &Path) -> io::Result<String> {
+    let text = format!("{}\n", BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
+    atomic_file::replace_durably(path, text.as_bytes())?;
+    Ok(text)
 }

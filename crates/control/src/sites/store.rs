@@ -6,7 +6,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     fs::{self, File},
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -19,9 +19,10 @@ use gogate_site::{
 };
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use tempfile::NamedTempFile;
 use tokio::{sync::watch, task::spawn_blocking};
 use tracing::{info, warn};
+
+use crate::atomic_file;
 
 /// The disk space that sites leave free, because the Raft log shares the disk.
 const DISK_RESERVE_BYTES: u64 = 128 << 20;
@@ -127,6 +128,11 @@ impl ContentStore {
     /// Gives a verified and synced file its name.
     pub(super) fn persist(&self, file: tempfile::TempPath, hash: ContentHash) -> io::Result<()> {
         file.persist(hash.path_in(&self.directory))?;
+        self.mark_intact(hash);
+        Ok(())
+    }
+
+    fn mark_intact(&self, hash: ContentHash) {
         self.damage.send_if_modified(|damage| {
             if damage.files.remove(&hash) {
                 info!(%hash, "replaced a damaged file of a published site");
@@ -134,7 +140,6 @@ impl ContentStore {
             }
             false
         });
-        Ok(())
     }
 
     /// Reads and parses a stored manifest. Call it on a blocking thread.
@@ -156,10 +161,10 @@ impl ContentStore {
     pub fn write_manifest(&self, manifest: &Manifest) -> io::Result<Content> {
         let json = manifest.to_json();
         self.prepare_for_writing()?;
-        let (content, mut file) = (Content::from_bytes(&json), NamedTempFile::new_in(&self.directory)?);
-        file.write_all(&json)?;
-        file.as_file().sync_data()?;
-        self.persist(file.into_temp_path(), content.hash).map(|()| content)
+        let content = Content::from_bytes(&json);
+        atomic_file::replace(&content.hash.path_in(&self.directory), &json)?;
+        self.mark_intact(content.hash);
+        Ok(content)
     }
 
     /// Returns `manifests` and all contents that they refer to.

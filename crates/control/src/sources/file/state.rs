@@ -1,15 +1,15 @@
 //! The reload state of the gateway file, which is saved in the data directory so that it survives a restart.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
+
+use crate::atomic_file::replace_as_sole_writer;
 
 /// The result of the last reload of the gateway file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl ReloadState {
     pub(super) async fn save(&self, file: &Path) {
         let text = serde_json::to_vec(self).expect("strings and numbers always serialize");
         let path = file.to_owned();
-        let written = tokio::task::spawn_blocking(move || write_atomically(&path, &text)).await;
+        let written = tokio::task::spawn_blocking(move || replace_as_sole_writer(&path, &text)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
             warn!(file = %file.display(), %error, "cannot save the checksum of the gateway configuration file; after a restart, this node may misjudge whether the file has changed");
         }
@@ -56,26 +56,18 @@ impl AppliedCopy {
     /// Replaces the copy with the content that was generated last time, and records `content` for the next time.
     pub(super) fn reset_to_generated(&self, content: &str) -> io::Result<()> {
         let generated = self.0.with_extension("generated");
-        write_atomically(&self.0, &fs::read(&generated).unwrap_or_default())?;
-        write_atomically(&generated, content.as_bytes())
+        replace_as_sole_writer(&self.0, &fs::read(&generated).unwrap_or_default())?;
+        replace_as_sole_writer(&generated, content.as_bytes())
     }
 
     pub(super) async fn save(self, content: Arc<str>) {
         let written = tokio::task::spawn_blocking(move || {
             // An outdated copy could pass off a protection from another source as the file's own.
-            write_atomically(&self.0, content.as_bytes()).inspect_err(|_| drop(fs::remove_file(&self.0)))
+            replace_as_sole_writer(&self.0, content.as_bytes())
+                .inspect_err(|_| drop(fs::remove_file(&self.0)))
         });
         if let Err(error) = written.await.unwrap_or_else(|panic| Err(panic.into())) {
             warn!(%error, "cannot save a copy of the gateway file; its next change may wait needlessly if it removes a protection");
         }
     }
-}
-
-/// Replaces a file atomically, so that a crash leaves either the old or the new content.
-fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    fs::rename(new, path)
 }
