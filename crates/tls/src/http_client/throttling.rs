@@ -69,10 +69,45 @@ pub fn requested_delay<B>(response: &Response<B>) -> Option<Duration> {
 /// so that the clocks need not agree, or else with the Unix time `now`. A past date gives a negative number.
 #[must_use]
 pub fn retry_after_seconds(headers: &HeaderMap, now: i64) -> Option<i64> {
-    let text = |name: HeaderName| headers.get(name)?.to_str().ok().map(str::trim);
-    let date = |name: HeaderName| unix_seconds(httpdate::parse_http_date(text(name)?).ok()?);
-    let seconds = text(header::RETRY_AFTER)?.parse::<i64>().ok();
-    seconds.or_else(|| date(header::RETRY_AFTER)?.checked_sub(date(header::DATE).unwrap_or(now)))
+    match RetryAfter::parse(headers)? {
+        RetryAfter::Seconds(seconds) => Some(seconds),
+        RetryAfter::Decimal(_) => None,
+        RetryAfter::Date(date) => {
+            let sent =
+                header_text(headers, header::DATE).and_then(|text| httpdate::parse_http_date(text).ok());
+            unix_seconds(date)?.checked_sub(sent.and_then(unix_seconds).unwrap_or(now))
+        }
+    }
+}
+
+/// The value of a `Retry-After` header. Each caller applies its own limit to the delay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryAfter {
+    /// A whole number of seconds, which is negative if the server has sent it so.
+    Seconds(i64),
+    /// Any other number of seconds, such as `0.5`. RFC 9110 does not allow this form.
+    Decimal(Duration),
+    /// The time, by the server's clock, from which the request may be repeated.
+    Date(SystemTime),
+}
+
+impl RetryAfter {
+    /// Returns `None` if the header is missing, or is neither a number nor a date.
+    #[must_use]
+    pub fn parse(headers: &HeaderMap) -> Option<Self> {
+        let text = header_text(headers, header::RETRY_AFTER)?;
+        if let Ok(seconds) = text.parse::<i64>() {
+            Some(Self::Seconds(seconds))
+        } else if let Ok(seconds) = text.parse::<f64>() {
+            Duration::try_from_secs_f64(seconds).ok().map(Self::Decimal)
+        } else {
+            httpdate::parse_http_date(text).ok().map(Self::Date)
+        }
+    }
+}
+
+fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok().map(str::trim)
 }
 
 fn unix_seconds(time: SystemTime) -> Option<i64> {
@@ -94,6 +129,7 @@ mod tests {
             (429, "7", Some(7)),
             (503, "Thu, 01 Jan 2026 00:01:00 GMT", Some(60)),
             (429, "Wed, 31 Dec 2025 00:00:00 GMT", Some(0)),
+            (429, "0.5", None),
             (429, "soon", None),
             (200, "7", None),
         ] {
