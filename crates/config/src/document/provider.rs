@@ -1,6 +1,6 @@
 //! A service's `provider`, which holds the key for an API of language models.
 
-use http::{HeaderName, HeaderValue, header, uri::Authority};
+use http::{HeaderName, HeaderValue, header};
 
 use super::{
     super::{
@@ -10,7 +10,7 @@ use super::{
         table::{open, secret, section},
     },
     auth::{Secret, read_sensitive_text},
-    values::{EDITABLE_HEADER, PATH},
+    values::{EDITABLE_HEADER, PATH, is_valid_host_header},
 };
 
 section! {
@@ -59,7 +59,7 @@ impl Provider {
 
 fn parse_host(field: &Field<'_>) -> Option<String> {
     let host = field.text_as("a host such as api.example.com")?;
-    if host.contains('@') || host.parse::<Authority>().is_err() {
+    if !is_valid_host_header(host) {
         field.problem(
             "this is not a host",
             Some("write a name with an optional port, without a scheme or a path".into()),

@@ -52,7 +52,7 @@ pub(super) const EDITABLE_HEADER: FnParser<HeaderName> = fn_parser(
 pub(super) const HOST_HEADER: FnParser<HeaderValue> = fn_parser(
     |field| {
         let text = field.text_as("a host such as auth.example.com")?;
-        if text.contains('@') || text.parse::<Authority>().is_err() {
+        if !is_valid_host_header(text) {
             let suggestion = "write a name with an optional port, such as auth.example.com";
             field.problem(format!("`{}` is not a host", shown(text)), Some(suggestion.into()));
             return None;
@@ -61,6 +61,11 @@ pub(super) const HOST_HEADER: FnParser<HeaderValue> = fn_parser(
     },
     text_schema,
 );
+
+/// Returns whether `text` is a host with an optional port. Unlike the authority of a URL, it may not name a user.
+pub(super) fn is_valid_host_header(text: &str) -> bool {
+    !text.contains('@') && text.parse::<Authority>().is_ok()
+}
 
 /// Parses a path, which must be normalized.
 pub(super) const PATH: FnParser<String> = fn_parser(
