@@ -26,6 +26,8 @@ const TIMEOUT_UNITS: [(u8, Duration); 6] = [
 pub const CANCELLED: u8 = 1;
 /// The gRPC status of a call whose deadline has passed.
 pub const DEADLINE_EXCEEDED: u8 = 4;
+/// The gRPC status of a call whose method the server does not have.
+pub const UNIMPLEMENTED: u8 = 12;
 /// The gRPC status of a call that may succeed if it is retried.
 pub const UNAVAILABLE: u8 = 14;
 

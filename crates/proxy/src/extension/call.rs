@@ -9,9 +9,12 @@ use std::{
     time::Duration,
 };
 
-use gogate_http::worker::{
-    error::{ExtensionFault, ProxyError},
-    metrics::ServiceMetrics,
+use gogate_http::{
+    head::grpc,
+    worker::{
+        error::{ExtensionFault, ProxyError},
+        metrics::ServiceMetrics,
+    },
 };
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode};
@@ -110,9 +113,8 @@ impl Extension {
 
     /// Adds advice to a failure that may come from a proxy in front of the extension, which has no route for the call's host.
     pub(crate) fn explain(&self, failure: CallFailure, status: StatusCode) -> CallFailure {
-        const UNIMPLEMENTED: u8 = 12;
         let may_lack_route = matches!(status, StatusCode::NOT_FOUND | StatusCode::MISDIRECTED_REQUEST)
-            || failure.grpc_status == Some(UNIMPLEMENTED);
+            || failure.grpc_status == Some(grpc::UNIMPLEMENTED);
         if !may_lack_route {
             return failure;
         }
