@@ -18,7 +18,7 @@ use tokio::{io::Interest, sync::oneshot};
 
 use super::{
     overflows::Overflows,
-    session::{Session, Sessions},
+    session::{Session, SessionTable},
     session_task,
     socket::{ClientPath, ListenerSocket, ReceiveBuffers},
 };
@@ -43,7 +43,7 @@ pub(crate) struct BoundSocket {
 }
 
 /// A worker's access to a running `udp` listener.
-pub(crate) struct UdpHandle(Rc<Sessions>);
+pub(crate) struct UdpHandle(Rc<SessionTable>);
 
 impl UdpHandle {
     /// Returns a duplicate of the listener's socket, or `None` if the socket has closed or cannot be duplicated.
@@ -66,7 +66,7 @@ pub(crate) fn start(
 ) -> io::Result<(oneshot::Sender<()>, UdpHandle)> {
     // Only the task below owns the socket, so that the port is free as soon as that task ends.
     let socket = Rc::new(ListenerSocket::new(socket, earlier_overflows)?);
-    let sessions = Sessions::new(server, listener, &socket, buffers);
+    let sessions = SessionTable::new(server, listener, &socket, buffers);
     let (stop, stopped) = oneshot::channel();
     let handle = UdpHandle(Rc::clone(&sessions));
     tokio::task::spawn_local(async move {
@@ -81,7 +81,7 @@ pub(crate) fn start(
     Ok((stop, handle))
 }
 
-async fn receive(socket: &ListenerSocket, sessions: &Rc<Sessions>, stop: oneshot::Receiver<()>) {
+async fn receive(socket: &ListenerSocket, sessions: &Rc<SessionTable>, stop: oneshot::Receiver<()>) {
     let mut stop = pin!(stop);
     loop {
         tokio::select! {
@@ -105,7 +105,7 @@ async fn receive(socket: &ListenerSocket, sessions: &Rc<Sessions>, stop: oneshot
 }
 
 fn dispatch(
-    sessions: &Rc<Sessions>,
+    sessions: &Rc<SessionTable>,
     view: &View,
     path: ClientPath,
     datagram: &[u8],

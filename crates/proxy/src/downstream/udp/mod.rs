@@ -15,7 +15,6 @@ mod rules;
 mod selection;
 mod session;
 mod session_task;
-mod sessions;
 pub(super) mod socket;
 mod timeouts;
 mod trial;

@@ -18,7 +18,7 @@ use super::{
     link::Link,
     rules::Rules,
     selection::Attempts,
-    session::{Session, Sessions},
+    session::{Session, SessionTable},
     socket::local_drop_reason,
     timeouts::ResponseTimeouts,
 };
@@ -126,7 +126,7 @@ impl Session {
 
     /// Sends one batch of responses to the client. Returns whether more may be waiting.
     fn relay_batch(&self, link: &Link, event: Interest) -> Result<bool, Interruption> {
-        let Sessions { server, listener, buffers, socket, .. } = &*self.sessions;
+        let SessionTable { server, listener, buffers, socket, .. } = &*self.sessions;
         let socket = socket.upgrade().ok_or(Interruption::Ended(Ok(())))?;
         let now = server.worker.deadlines.coarse_now();
         let relay = |_, datagram: &[u8]| {
