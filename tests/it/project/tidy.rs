@@ -15,6 +15,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "crates/admin/src",
     "crates/allocator/src",
     "crates/api/src",
+    "crates/backoff/src",
     "crates/config/src",
     "crates/consumers/src",
     "crates/control/src",
@@ -167,16 +168,61 @@ fn markdown_links_resolve_to_files_and_headings() {
         for target in
             link.captures_iter(&std::fs::read_to_string(&page).unwrap()).map(|link| link.extract::<1>().1[0])
         {
-            let (file, heading) = target.split_once('#').unwrap_or((target, ""));
-            let file = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
-            if !file.exists()
-                || (!heading.is_empty() && !heading_anchors(&file).iter().any(|anchor| anchor == heading))
-            {
+            if !link_resolves(&page, target) {
                 broken.push(format!("{}: {target}", page.display()));
             }
         }
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
+}
+
+/// The links to the manual that the binaries, dashboards and charts of 0.5.0 and earlier contain.
+const RELEASED_LINKS: &[&str] = &[
+    "benchmarks.md#build-profiles",
+    "configuration.md#https",
+    "https.md",
+    "kubernetes.md#the-machines-network",
+    "kubernetes.md#tokens",
+    "logs.md",
+    "metrics.md",
+];
+
+/// The alerts of 0.5.0 and earlier. Each links to the heading with its name in `docs/runbook.md`.
+const RELEASED_ALERTS: &[&str] = &[
+    "GogateAccessLogDropped",
+    "GogateBudgetOnFloor",
+    "GogateCanaryFailed",
+    "GogateCanaryStuck",
+    "GogateCertificateEnds",
+    "GogateCertificateNotRenewed",
+    "GogateChangeReverted",
+    "GogateCircuitBreakerOpen",
+    "GogateControllerOutOfSync",
+    "GogateEndpointDown",
+    "GogateErrors",
+    "GogateFileRefused",
+    "GogateInstancesExpire",
+    "GogateNoLeader",
+    "GogateNodeAbsent",
+    "GogateNodeDown",
+    "GogateNodeLags",
+    "GogateOldDocument",
+    "GogateReloadFailed",
+    "GogateReplicaDiverged",
+    "GogateServiceDown",
+    "GogateSlow",
+    "GogateSlowDisk",
+    "GogateStoreGrows",
+    "GogateWritesImpossible",
+];
+
+#[test]
+fn links_that_releases_print_still_resolve() {
+    let runbook_links = RELEASED_ALERTS.iter().map(|alert| format!("runbook.md#{}", alert.to_lowercase()));
+    let mut broken: Vec<String> =
+        RELEASED_LINKS.iter().copied().map(str::to_owned).chain(runbook_links).collect();
+    broken.retain(|link| !link_resolves(&root().join("docs/index.md"), link));
+    assert!(broken.is_empty(), "keep a forwarding page in docs/ for these links: {broken:?}");
 }
 
 /// Returns the names of the steps in one of the lists of `.ci/run`.
@@ -222,6 +268,13 @@ fn the_shipped_build_optimises_every_crate_fully() {
 fn the_release_build_optimises_every_crate() {
     let levels = optimisation_levels("profile.release");
     assert!(!levels.is_empty() && !levels.iter().any(|line| line.contains("opt-level = 0")), "{levels:?}");
+}
+
+/// Returns whether the file and the heading that a link on `page` names exist.
+fn link_resolves(page: &Path, target: &str) -> bool {
+    let (file, heading) = target.split_once('#').unwrap_or((target, ""));
+    let file = if file.is_empty() { page.to_owned() } else { page.parent().unwrap().join(file) };
+    file.exists() && (heading.is_empty() || heading_anchors(&file).iter().any(|anchor| anchor == heading))
 }
 
 /// Returns the link anchors of a page's headings.
