@@ -1,4 +1,4 @@
-//! Checks cluster-wide rate limits (guarantee P9 in the README). No time window may admit more requests than
+//! Checks cluster-wide rate limits (guarantee P9 in docs/design/guarantees.md). No time window may admit more requests than
 //! rate and burst allow, and the rate must be almost fully used while there are no faults.
 //!
 //! A request is admitted at some moment between its start and its end. The check counts only requests that

@@ -1,4 +1,4 @@
-//! Checks that registered service instances expire neither early nor late (guarantee P6 in the README).
+//! Checks that registered service instances expire neither early nor late (guarantee P6 in docs/design/guarantees.md).
 //!
 //! An instance must appear in every linearizable read for one TTL after its last acknowledged heartbeat or
 //! registration was *sent*. It must be gone one TTL after the *response* to its last heartbeat, plus 1.5 s, 2

@@ -1,5 +1,5 @@
 //! Checks that a connected majority keeps acknowledging writes while links or disks are impaired (guarantee
-//! P10 in the README).
+//! P10 in docs/design/guarantees.md).
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Checks that a running node serves every proxied request, whatever happens to other nodes (guarantees P1,
-//! P8 and P10 in the README).
+//! P8 and P10 in docs/design/guarantees.md).
 
 use super::{
     CheckResult,

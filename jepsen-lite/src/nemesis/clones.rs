@@ -1,5 +1,5 @@
 //! Runs a clone of a node, made from a copy of its disk, at another address while the original is running. A
-//! clone must never vote in Raft elections (guarantee P2 in the README).
+//! clone must never vote in Raft elections (guarantee P2 in docs/design/guarantees.md).
 
 use std::{
     io, thread,

@@ -1,5 +1,5 @@
 //! Faults of links and disks that leave a majority of nodes able to work. That majority must keep
-//! acknowledging writes (guarantee P10 in the README).
+//! acknowledging writes (guarantee P10 in docs/design/guarantees.md).
 
 use std::{fmt, io, time::Duration};
 

@@ -1,5 +1,5 @@
 //! Faults in which nodes with restored disks vote before they have caught up, so that the cluster's history
-//! forks (guarantee P2 in the README).
+//! forks (guarantee P2 in docs/design/guarantees.md).
 //!
 //! The majority's branch must survive, so its writes are recorded as usual. The other branch is discarded,
 //! and the node that has its writes must save them to a file. These "doomed" writes are not recorded, so that

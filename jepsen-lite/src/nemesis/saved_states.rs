@@ -1,5 +1,5 @@
 //! Checks the files to which a diverged node saves its state before adopting the majority's state (guarantee
-//! P2 in the README).
+//! P2 in docs/design/guarantees.md).
 
 use std::{collections::BTreeMap, fs, io};
 

@@ -1,4 +1,4 @@
-//! A rolling upgrade of three nodes from an older release, while clients write and send requests through the proxies (guarantee P14 in the README).
+//! A rolling upgrade of three nodes from an older release, while clients write and send requests through the proxies (guarantee P14 in docs/design/guarantees.md).
 //!
 //! With one node upgraded, and again with two, one node is the only voter of its version. That node becomes the leader and
 //! sends a snapshot to a new node of the other version. Then it loses the leadership by a transfer, by a planned stop and by
