@@ -76,7 +76,7 @@ pub mod control {
         }
 
         pub mod hosts {
-            pub use gogate_admin::hosts::{Hosts, host_of};
+            pub use gogate_admin::auth::hosts::{Hosts, host_of};
         }
 
         pub mod openapi {
@@ -84,18 +84,18 @@ pub mod control {
         }
 
         pub mod part_versions {
-            pub use gogate_admin::part_versions::PartVersions;
+            pub use gogate_admin::context::part_versions::PartVersions;
         }
 
         pub mod redacted {
-            pub use gogate_admin::redacted::RedactedConfigCache;
+            pub use gogate_admin::context::redacted::RedactedConfigCache;
 
             #[deprecated(since = "0.4.0", note = "renamed to `RedactedConfigCache`")]
             pub type Redacted = RedactedConfigCache;
         }
 
         pub mod views {
-            pub use gogate_admin::views::Views;
+            pub use gogate_admin::context::views::Views;
         }
     }
 

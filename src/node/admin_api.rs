@@ -5,8 +5,7 @@ use std::{io, net::TcpListener, sync::Arc};
 use arc_swap::ArcSwap;
 use gogate_admin::{
     auth::Access,
-    context::{Context, SharedStartupState, Start},
-    peer_comparison,
+    context::{Context, SharedStartupState, Start, peer_comparison},
     server::connection::{Serves, serve},
 };
 use gogate_control::watch::Watches;

@@ -3,14 +3,13 @@
 use std::{io, sync::Arc, time::Duration};
 
 use gogate_admin::{
+    auth::login::AdminLogin,
     consul,
-    context::Context,
+    context::{
+        Context, part_versions::PartVersions, redacted::RedactedConfigCache, reload_problems::ReloadProblems,
+        views::Views,
+    },
     credentials::{self, WatchedCredentialFiles},
-    login::AdminLogin,
-    part_versions::PartVersions,
-    redacted::RedactedConfigCache,
-    reload_problems::ReloadProblems,
-    views::Views,
 };
 use gogate_cluster::{BUILD, Changes, Cluster, Metering, state::State};
 use gogate_config::node::NodeConfig;

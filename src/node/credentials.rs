@@ -4,10 +4,12 @@ use std::{path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use gogate_admin::{
-    auth::Access,
+    auth::{
+        Access,
+        hosts::{self, Hosts},
+        login::AdminLogin,
+    },
     credentials::{self, WatchedCredentialFiles},
-    hosts::{self, Hosts},
-    login::AdminLogin,
 };
 use gogate_cluster::{PeerSecret, PeerTls};
 use gogate_config::node::NodeConfig;

@@ -3,6 +3,10 @@
 //! The hash of a token is compared in constant time with every configured hash. Tokens are never stored or
 //! logged. The table of calls specifies the role that each call requires.
 
+pub mod hosts;
+pub mod login;
+mod rate;
+
 use std::{
     collections::HashMap,
     fmt,
@@ -24,14 +28,12 @@ use http::{HeaderMap, HeaderName, Version, header};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{
+use self::{
     hosts::Hosts,
+    login::{AdminLogin, SessionWatch},
     rate::{ChangeRate, RateKey},
 };
-use crate::{
-    error::ApiError,
-    login::{AdminLogin, SessionWatch},
-};
+use crate::error::ApiError;
 
 /// Maximum number of distinct invalid tokens from one address within [`AUTH_FAILURE_WINDOW`]. A repeated token
 /// counts once, so that a client with an outdated token does not get its address throttled.

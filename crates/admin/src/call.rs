@@ -1,6 +1,14 @@
 //! Defines `Call`, which describes one operation of the admin API, and the request types that its HTTP and
 //! gRPC handlers receive.
 
+pub(crate) mod audit;
+pub(crate) mod body;
+pub(crate) mod grpc;
+pub(crate) mod invocation;
+pub(crate) mod once;
+pub(crate) mod query;
+pub(crate) mod trial_options;
+
 use std::{borrow::Cow, pin::Pin, time::Duration};
 
 use bytes::Bytes;
@@ -9,16 +17,14 @@ use http::{Method, request::Parts};
 use prost::Message;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::{
+use self::{
     body::Incoming,
-    context::Context,
-    error::ApiError,
     grpc::is_grpc,
     invocation::Invocation,
     query::{Parameter, Query},
-    response::Response,
     trial_options::{DENY_OPENING, TrialOptions},
 };
+use super::{context::Context, error::ApiError, response::Response};
 use crate::auth::Caller;
 
 /// Maximum length in bytes of an id, a name, a tag, or a metadata key or value.

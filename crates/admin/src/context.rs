@@ -1,5 +1,12 @@
 //! The state that the handlers of the admin API share.
 
+pub mod part_versions;
+pub(crate) mod peer_capacity;
+pub mod peer_comparison;
+pub mod redacted;
+pub mod reload_problems;
+pub mod views;
+
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use gogate_cluster::Cluster;
@@ -25,8 +32,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::{login::AdminLogin, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
-use crate::reload_problems::ReloadProblems;
+use self::{
+    part_versions::PartVersions, redacted::RedactedConfigCache, reload_problems::ReloadProblems, views::Views,
+};
+use crate::auth::login::AdminLogin;
 
 /// The node's components and caches that the admin API's handlers use.
 pub struct Context {

@@ -17,32 +17,14 @@
 
 #![forbid(unsafe_code)]
 
-mod audit;
 pub mod auth;
-mod body;
 mod call;
 pub mod console;
 pub mod consul;
 pub mod context;
 pub mod credentials;
 mod error;
-mod grpc;
-mod handlers;
-pub mod hosts;
-mod invocation;
-pub mod login;
-mod once;
-pub mod part_versions;
-mod peer_capacity;
-pub mod peer_comparison;
-mod query;
-mod rate;
-pub mod redacted;
-pub mod reload_problems;
+mod resources;
 mod response;
 pub mod server;
-mod state_growth;
-mod time;
-mod trial_options;
-pub mod views;
 mod work;

@@ -21,19 +21,23 @@ use hyper::body::Incoming;
 
 use self::{grpc_calls::GrpcCall, grpc_standard::StandardCall};
 use super::{
-    body,
     call::Call,
     context::{Context, SharedStartupState},
     error::ApiError,
-    grpc,
-    handlers::{console, health, login},
-    query::{Query, TIMEOUT_DEFAULT},
     response::{Response, text},
 };
 use crate::{
-    audit::ReceivedCall,
     auth::{Access, Caller, Origin},
+    call::{
+        audit::ReceivedCall,
+        body, grpc,
+        query::{Query, TIMEOUT_DEFAULT},
+    },
     consul::api as consul,
+    resources::{
+        login,
+        node::{console, health},
+    },
 };
 
 async fn handle_request(

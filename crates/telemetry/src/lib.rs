@@ -123,7 +123,7 @@ mod tests {
             tracing::debug!(target: "gogate_proxy::upstream", "upstream");
             tracing::debug!(target: "gogate_http::framing::http2", "framing");
             tracing::warn!(target: "gogate_http::net::relay", "relay");
-            tracing::info!(target: "gogate_admin::handlers::config", "handler");
+            tracing::info!(target: "gogate_admin::resources::config", "handler");
             tracing::info!(target: "gogate_admin::server", "server");
             tracing::info!(target: "gogate_control::publish", "publish");
         });

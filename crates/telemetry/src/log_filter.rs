@@ -7,6 +7,7 @@
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("gogate::control", "gogate_control"),
     ("gogate::control::admin", "gogate_admin"),
+    ("gogate::control::admin::handlers", "gogate_admin::resources"),
     ("gogate::control::admin::server::auth", "gogate_admin::auth"),
     ("gogate::control::consul", "gogate_admin::consul"),
     ("gogate::control::credentials", "gogate_admin::credentials"),

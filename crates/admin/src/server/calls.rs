@@ -18,19 +18,26 @@ use super::{
 use crate::{
     call::{
         Call, RequestBody, SuccessResponse, delete, empty_success, get, json_request_body, json_success,
-        patch, post, put, success_with_content_types, text_success,
+        patch, post, put,
+        query::{
+            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
+            boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
+            repeatable_string_parameter, string_parameter,
+        },
+        success_with_content_types, text_success,
+        trial_options::{BRIEF, CONFIRM_WITHIN, DENY_OPENING, IMPACT, WATCH},
     },
     error::ApiError,
-    handlers::{
-        backends, backup, certificates, config, console, explain, health, history, instance_sets, login,
-        members, metrics, observed, routes, services, sites, stats,
+    resources::{
+        certificates,
+        cluster::{backup, members},
+        config::document,
+        login,
+        node::{console, health, metrics, stats},
+        services::{instance_sets, registry},
+        sites,
+        traffic::{backends, explain, history, observed, routes},
     },
-    query::{
-        DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
-        boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
-        repeatable_string_parameter, string_parameter,
-    },
-    trial_options::{BRIEF, CONFIRM_WITHIN, DENY_OPENING, IMPACT, WATCH},
 };
 
 const INSTANCE_ID: Parameter = path_parameter("id", "The id of the instance.")
@@ -190,7 +197,7 @@ pub static CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[422, 504])
         .grpc(&["Registry/Register"], |call| Box::pin(grpc_adapters::register_instance(call))),
-    get("/v1/services/{id}", Some(Read), |call| Box::pin(services::get(call)))
+    get("/v1/services/{id}", Some(Read), |call| Box::pin(registry::get(call)))
         .named("services", "getInstance", "One instance")
         .with_parameters(&[INSTANCE_ID, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[
@@ -422,7 +429,7 @@ pub static CALLS: &[Call] = &[
         .with_responses(&[empty_success(204, "The secret is deleted.")])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Secrets/Delete"], |call| Box::pin(secret_adapters::grpc_delete(call))),
-    get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
+    get("/v1/config/schema", Some(Read), |call| Box::pin(document::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
         .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[success_with_content_types::<AnyObject>(

@@ -428,7 +428,7 @@ mod tests {
         super::slot::{BUSY_EVICTION_DELAY, IDLE_TIMEOUT, REQUEST_HEAD_TIMEOUT},
         *,
     };
-    use crate::hosts::Hosts;
+    use crate::auth::hosts::Hosts;
 
     /// Starts serving a new connection and returns the client's socket.
     async fn connect_client(

@@ -6,15 +6,14 @@ mod http;
 use gogate_api as api;
 use gogate_config::tokens::Role::{Consumers, Read, Write};
 
-use crate::{
-    call::{
-        BANS_TAG, CONSUMERS_TAG, Call, RequestBody, delete, empty_success, get, json_request_body,
-        json_success, patch, post, put, success_with_content_types,
-    },
+use crate::call::{
+    BANS_TAG, CONSUMERS_TAG, Call, RequestBody, delete, empty_success, get, json_request_body, json_success,
+    patch, post, put,
     query::{
         IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, boolean_parameter,
         integer_parameter, path_parameter, repeatable_string_parameter, string_parameter,
     },
+    success_with_content_types,
 };
 
 const NAME: Parameter = path_parameter("name", "The name of the consumer.")

@@ -9,22 +9,25 @@ use gogate_proto::v1;
 use serde::Serialize;
 
 use crate::{
-    body::{Fields, SMALL_BODY_BYTES_MAX},
-    call::GrpcRequest,
+    call::{
+        GrpcRequest,
+        body::{Fields, SMALL_BODY_BYTES_MAX},
+        grpc::{self, unary_reply},
+        trial_options::TrialOptions,
+    },
     error::ApiError,
-    grpc::{self, unary_reply},
-    handlers::{
-        activation, backup, budgets, cache, certificates, cluster,
-        config::{self, DocumentText},
-        disabled, instance_sets, members,
-        named_parts::{self, WritablePart},
-        page::PageRequest,
-        services,
-        version_messages::with_message,
-        watch,
+    resources::{
+        budgets, cache, certificates,
+        cluster::{backup, members, status},
+        config::{
+            activation,
+            document::{self, DocumentText},
+            named_parts::{self, WritablePart},
+            version_messages::with_message,
+        },
+        services::{disabled, instance_sets, page::PageRequest, registry, watch},
     },
     response::{Response, json_bytes, with_index_header, with_version_headers},
-    trial_options::TrialOptions,
 };
 
 pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -32,7 +35,7 @@ pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Respon
     let fields = Fields::from_grpc(&registration);
     let call = request.into_invocation();
     let once = call.idempotency_key(&idempotency_fingerprint(&registration))?;
-    let done = services::register(call, registration, fields, once).await?;
+    let done = registry::register(call, registration, fields, once).await?;
     let instance = Some(grpc::instance_to_proto(&done.instance, done.expires_in_ms));
     Ok(done.add_index_and_audit_subject(unary_reply(&v1::RegisterReply {
         instance,
@@ -58,15 +61,15 @@ pub(super) async fn list_instances(request: GrpcRequest<'_>) -> Result<Response,
     let page = PageRequest { name, tag, search, after, sort, limit: check_fits_i64("limit", limit)? };
     let (known, wait) = (
         check_fits_i64("index", index)?,
-        bounded_duration_from_ms("wait_ms", wait_ms, services::BLOCKING_QUERY_WAIT_MAX)?,
+        bounded_duration_from_ms("wait_ms", wait_ms, registry::BLOCKING_QUERY_WAIT_MAX)?,
     );
-    services::list(request.into_invocation().with_stale(stale), Form::Grpc, page, known, wait).await
+    registry::list(request.into_invocation().with_stale(stale), Form::Grpc, page, known, wait).await
 }
 
 pub(super) async fn deregister_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::DeregisterRequest { id, epoch } = request.decode_message()?;
     let index =
-        services::deregister(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
+        registry::deregister(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
             .await?;
     Ok(with_index_header(unary_reply(&v1::DeregisterReply { index }), index))
 }
@@ -74,7 +77,7 @@ pub(super) async fn deregister_instance(request: GrpcRequest<'_>) -> Result<Resp
 pub(super) async fn heartbeat(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::HeartbeatRequest { id, epoch } = request.decode_message()?;
     let api::Heartbeat { epoch, expires_in_ms, index, held_back: _ } =
-        services::heartbeat(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
+        registry::heartbeat(request.invocation_for_resource(&id)?, &id, check_fits_i64("epoch", epoch)?)
             .await?;
     Ok(unary_reply(&v1::HeartbeatReply { epoch, expires_in_ms, index }))
 }
@@ -104,7 +107,7 @@ pub(super) async fn watch_changes(request: GrpcRequest<'_>) -> Result<Response, 
 pub(super) async fn get_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::GetConfigRequest { version, stale, secrets } = request.decode_message()?;
     Ok(document_reply(
-        &config::get(
+        &document::get(
             request.into_invocation().with_stale(stale),
             check_fits_i64("version", version)?,
             secrets,
@@ -117,7 +120,7 @@ pub(super) async fn apply_document(request: GrpcRequest<'_>) -> Result<Response,
     let v1::ApplyConfigRequest { content, dry_run, if_version, message, trial } = request.decode_message()?;
     let call =
         request.into_invocation().with_if_version(if_version).with_trial(TrialOptions::from_proto(trial)?);
-    let change = config::put(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    let change = document::put(call, check_size(&content, document::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 
@@ -125,7 +128,7 @@ pub(super) async fn patch_document(request: GrpcRequest<'_>) -> Result<Response,
     let v1::PatchConfigRequest { content, dry_run, if_version, message, trial } = request.decode_message()?;
     let call =
         request.into_invocation().with_if_version(if_version).with_trial(TrialOptions::from_proto(trial)?);
-    let change = config::patch(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    let change = document::patch(call, check_size(&content, document::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 
@@ -149,7 +152,7 @@ pub(super) async fn apply_config_part(request: GrpcRequest<'_>) -> Result<Respon
         .with_if_version(if_version)
         .with_trial(TrialOptions::from_proto(trial)?);
     let part = WritablePart::new(call.caller, &part)?;
-    let change = named_parts::put(call, part, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    let change = named_parts::put(call, part, check_size(&content, document::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 
@@ -159,7 +162,7 @@ pub(super) async fn patch_config_part(request: GrpcRequest<'_>) -> Result<Respon
     let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
     let call = call.with_trial(TrialOptions::from_proto(trial)?);
     let part = WritablePart::new(call.caller, &part)?;
-    let change = named_parts::patch(call, part, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    let change = named_parts::patch(call, part, check_size(&content, document::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 
@@ -176,13 +179,13 @@ pub(super) async fn remove_config_part(request: GrpcRequest<'_>) -> Result<Respo
 pub(super) async fn list_config_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ListVersionsRequest { stale, part } = request.decode_message()?;
     let versions =
-        config::list_versions(request.into_invocation().with_stale(stale), non_empty(part)).await?;
+        document::list_versions(request.into_invocation().with_stale(stale), non_empty(part)).await?;
     Ok(unary_reply(&v1::ListVersionsReply { versions: versions.into_proto() }))
 }
 
 pub(super) async fn diff_config_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::DiffConfigRequest { from, to, stale } = request.decode_message()?;
-    let content = config::diff(
+    let content = document::diff(
         request.into_invocation().with_stale(stale),
         check_fits_i64("from", from)?,
         check_fits_i64("to", to)?,
@@ -260,7 +263,7 @@ pub(super) async fn renew_certificate(request: GrpcRequest<'_>) -> Result<Respon
 
 pub(super) async fn cluster_status(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ClusterStatusRequest {} = request.decode_message()?;
-    Ok(unary_reply(&cluster::status(request.into_invocation()).await.into_proto()))
+    Ok(unary_reply(&status::status(request.into_invocation()).await.into_proto()))
 }
 
 pub(super) async fn add_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {

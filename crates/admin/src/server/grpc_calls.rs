@@ -14,13 +14,15 @@ use tokio::time::Instant;
 use super::calls::CALLS;
 use crate::{
     auth::Caller,
-    body::{Incoming, read_body},
-    call::{Call, GrpcRequest, Rpc},
+    call::{
+        Call, GrpcRequest, Rpc,
+        body::{Incoming, read_body},
+        grpc::strip_length_prefix,
+        query::TIMEOUT_MAX,
+    },
     context::Context,
     error::ApiError,
-    grpc::strip_length_prefix,
-    handlers::instance_sets,
-    query::TIMEOUT_MAX,
+    resources::services::instance_sets,
     response::Response,
     work::claim_memory,
 };

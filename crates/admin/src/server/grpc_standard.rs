@@ -19,12 +19,16 @@ use tonic_reflection::server::Builder;
 
 use super::grpc_calls::has_service;
 use crate::{
-    body::{Incoming, read_body},
+    call::{
+        body::{Incoming, read_body},
+        grpc::{
+            encode_with_prefix, status_trailers, strip_length_prefix, unary_reply, with_grpc_content_type,
+        },
+        query::TIMEOUT_DEFAULT,
+    },
     context::SharedStartupState,
     error::ApiError,
-    grpc::{encode_with_prefix, status_trailers, strip_length_prefix, unary_reply, with_grpc_content_type},
-    handlers::health,
-    query::TIMEOUT_DEFAULT,
+    resources::node::health,
     response::{Body, Response},
 };
 

@@ -10,30 +10,35 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    body::{Fields, SMALL_BODY_BYTES_MAX, claim_for_parsing, parse_request, read_body},
-    call::Request,
-    error::ApiError,
-    handlers::{
-        activation, backup, budgets, cache, certificates, cluster,
-        config::{self, DocumentText},
-        disabled, instance_sets, instance_warnings, instances, members,
-        named_parts::{self, WritablePart},
-        page::PageRequest,
-        services,
-        version_messages::with_message,
-        watch,
+    call::{
+        Request,
+        body::{Fields, SMALL_BODY_BYTES_MAX, claim_for_parsing, parse_request, read_body},
+        invocation::Invocation,
+        query::Query,
     },
-    invocation::Invocation,
-    query::Query,
+    error::ApiError,
+    resources::{
+        budgets, cache, certificates,
+        cluster::{backup, members, status},
+        config::{
+            activation,
+            document::{self, DocumentText},
+            named_parts::{self, WritablePart},
+            version_messages::with_message,
+        },
+        services::{
+            disabled, instance_sets, instance_warnings, instances, page::PageRequest, registry, watch,
+        },
+    },
     response::{Response, json, no_content, text, with_index_header, with_version_headers, with_warning},
 };
 
 pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
-    let body = read_body(request.body, services::BODY_BYTES_MAX, call.deadline).await?;
+    let body = read_body(request.body, registry::BODY_BYTES_MAX, call.deadline).await?;
     let once = call.idempotency_key(&body)?;
     let (registration, fields) = Fields::from_json(&body)?;
-    let done = services::register(call, registration, fields, once).await?;
+    let done = registry::register(call, registration, fields, once).await?;
     let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
     let instance = instances::to_api_instance(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
     let warning = instance_warnings::find(call.context, &done.instance, Some(call.caller.address()));
@@ -55,21 +60,21 @@ pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, Api
     let (name, tag, search) = (text("name")?, text("tag")?, text("search")?);
     let (after, sort) = (text("after")?, text("sort")?);
     let page = PageRequest { name, tag, search, after, sort, limit: query.number("limit")? };
-    let (known, wait) = (query.number("index")?, query.duration("wait", services::BLOCKING_QUERY_WAIT_MAX)?);
-    services::list(request.invocation, Form::Json, page, known, wait).await
+    let (known, wait) = (query.number("index")?, query.duration("wait", registry::BLOCKING_QUERY_WAIT_MAX)?);
+    registry::list(request.invocation, Form::Json, page, known, wait).await
 }
 
 pub(super) async fn deregister_instance(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, id) = (request.invocation, request.path_parameter()?);
     Ok(with_index_header(
         no_content(),
-        services::deregister(call, &id, read_registration_epoch(request).await?).await?,
+        registry::deregister(call, &id, read_registration_epoch(request).await?).await?,
     ))
 }
 
 pub(super) async fn heartbeat(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, id) = (request.invocation, request.path_parameter()?);
-    ok_json(&services::heartbeat(call, &id, read_registration_epoch(request).await?).await?)
+    ok_json(&registry::heartbeat(call, &id, read_registration_epoch(request).await?).await?)
 }
 
 pub(super) async fn disable_instance(request: Request<'_>) -> Result<Response, ApiError> {
@@ -103,19 +108,19 @@ pub(super) async fn watch_changes(request: Request<'_>) -> Result<Response, ApiE
 
 pub(super) async fn get_document(request: Request<'_>) -> Result<Response, ApiError> {
     let (version, secrets) = (request.query.number("version")?, request.query.flag("secrets")?);
-    Ok(document_response(&config::get(request.invocation, version, secrets).await?))
+    Ok(document_response(&document::get(request.invocation, version, secrets).await?))
 }
 
 pub(super) async fn apply_document(request: Request<'_>) -> Result<Response, ApiError> {
-    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let change = config::put(request.invocation, &content, request.query.flag("dry_run")?);
+    let content = read_body(request.body, document::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let change = document::put(request.invocation, &content, request.query.flag("dry_run")?);
     let response = run_config_change(request.invocation, &request.query, change).await?;
     Ok(with_warning(response, headroom_warning(&content)))
 }
 
 pub(super) async fn patch_document(request: Request<'_>) -> Result<Response, ApiError> {
-    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let change = config::patch(request.invocation, &content, request.query.flag("dry_run")?);
+    let content = read_body(request.body, document::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let change = document::patch(request.invocation, &content, request.query.flag("dry_run")?);
     run_config_change(request.invocation, &request.query, change).await
 }
 
@@ -132,7 +137,7 @@ pub(super) async fn get_config_part(request: Request<'_>) -> Result<Response, Ap
 
 pub(super) async fn apply_config_part(request: Request<'_>) -> Result<Response, ApiError> {
     let part = WritablePart::new(request.caller, &request.path_parameter()?)?;
-    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let content = read_body(request.body, document::BODY_BYTES_MAX, request.invocation.deadline).await?;
     let change = named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?);
     let response = run_config_change(request.invocation, &request.query, change).await?;
     Ok(with_warning(response, headroom_warning(&content)))
@@ -140,7 +145,7 @@ pub(super) async fn apply_config_part(request: Request<'_>) -> Result<Response, 
 
 pub(super) async fn patch_config_part(request: Request<'_>) -> Result<Response, ApiError> {
     let part = WritablePart::new(request.caller, &request.path_parameter()?)?;
-    let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let content = read_body(request.body, document::BODY_BYTES_MAX, request.invocation.deadline).await?;
     let change = named_parts::patch(request.invocation, part, &content, request.query.flag("dry_run")?);
     run_config_change(request.invocation, &request.query, change).await
 }
@@ -152,12 +157,14 @@ pub(super) async fn remove_config_part(request: Request<'_>) -> Result<Response,
 }
 
 pub(super) async fn list_config_versions(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&config::list_versions(request.invocation, request.query.text("part")?.map(String::from)).await?)
+    ok_json(
+        &document::list_versions(request.invocation, request.query.text("part")?.map(String::from)).await?,
+    )
 }
 
 pub(super) async fn diff_config_versions(request: Request<'_>) -> Result<Response, ApiError> {
     let (from, to) = (request.query.number("from")?, request.query.number("to")?);
-    Ok(text(StatusCode::OK, config::diff(request.invocation, from, to).await?))
+    Ok(text(StatusCode::OK, document::diff(request.invocation, from, to).await?))
 }
 
 pub(super) async fn document_status(request: Request<'_>) -> Result<Response, ApiError> {
@@ -209,7 +216,7 @@ pub(super) async fn renew_certificate(request: Request<'_>) -> Result<Response, 
 }
 
 pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&cluster::status(request.invocation).await)
+    ok_json(&status::status(request.invocation).await)
 }
 
 pub(super) async fn add_member(request: Request<'_>) -> Result<Response, ApiError> {
@@ -258,11 +265,12 @@ async fn run_config_change(
     query: &Query<'_>,
     change: impl Future<Output = Result<api::Applied, ApiError>>,
 ) -> Result<Response, ApiError> {
-    let on_trial = config::parts_on_trial(call.context);
+    let on_trial = document::parts_on_trial(call.context);
     let applied = &with_message(call, &query.get("message")?.unwrap_or_default(), change).await?;
     ok_json(applied).map(|response| {
-        let response = with_warning(response, config::gateway_file_warning(call.context, applied));
-        let response = with_warning(response, config::ended_trial_warning(call.context, &on_trial, applied));
+        let response = with_warning(response, document::gateway_file_warning(call.context, applied));
+        let response =
+            with_warning(response, document::ended_trial_warning(call.context, &on_trial, applied));
         if applied.dry_run { response } else { with_version_headers(response, applied.version) }
     })
 }
@@ -276,7 +284,7 @@ async fn read_registration_epoch(
         return Ok(Some(epoch));
     }
     // A body that is not JSON is ignored, because these calls require no body.
-    let body = read_body(body, services::BODY_BYTES_MAX, invocation.deadline).await?;
+    let body = read_body(body, registry::BODY_BYTES_MAX, invocation.deadline).await?;
     match &serde_json::from_slice::<Value>(&body).unwrap_or_default()["epoch"] {
         Value::Null => Ok(None),
         epoch if epoch.is_u64() => Ok(epoch.as_u64()),

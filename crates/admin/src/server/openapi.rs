@@ -12,9 +12,8 @@ use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    call::{Call, Request, RequestBody, SuccessResponse},
+    call::{Call, Request, RequestBody, SuccessResponse, query::Parameter},
     error::ApiError,
-    query::Parameter,
     response::{Response, json_bytes, json_text, text},
 };
 

@@ -7,14 +7,17 @@ use gogate_proto::v1;
 use http::StatusCode;
 
 use crate::{
-    call::{Call, GrpcRequest, Handler, Request, SuccessResponse, get, json_success, post},
-    error::ApiError,
-    grpc::unary_reply,
-    handlers::{canaries, rollouts, trials},
-    query::{
-        IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, boolean_parameter,
-        integer_parameter, path_parameter, string_parameter,
+    call::{
+        Call, GrpcRequest, Handler, Request, SuccessResponse, get,
+        grpc::unary_reply,
+        json_success, post,
+        query::{
+            IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, boolean_parameter,
+            integer_parameter, path_parameter, string_parameter,
+        },
     },
+    error::ApiError,
+    resources::rollouts::{canaries, summary, trials},
     response::{Response, json, with_unreached_header},
 };
 
@@ -92,12 +95,12 @@ async fn grpc_confirm(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
 }
 
 async fn get_rollouts(request: Request<'_>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &rollouts::get(request.invocation).await?))
+    Ok(json(StatusCode::OK, &summary::get(request.invocation).await?))
 }
 
 async fn grpc_get_rollouts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::GetRolloutsRequest { stale } = request.decode_message()?;
-    Ok(unary_reply(&rollouts::get(request.into_invocation().with_stale(stale)).await?.into_proto()))
+    Ok(unary_reply(&summary::get(request.into_invocation().with_stale(stale)).await?.into_proto()))
 }
 
 async fn list_canaries(request: Request<'_>) -> Result<Response, ApiError> {

@@ -5,11 +5,9 @@ use gogate_proto::v1;
 use http::StatusCode;
 
 use crate::{
-    body::read_body,
-    call::{GrpcRequest, Request},
+    call::{GrpcRequest, Request, body::read_body, grpc::unary_reply},
     error::ApiError,
-    grpc::unary_reply,
-    handlers::secrets,
+    resources::secrets,
     response::{Response, json, no_content, with_unreached_header},
 };
 

@@ -5,10 +5,9 @@ use gogate_proto::v1;
 use http::StatusCode;
 
 use crate::{
-    call::{GrpcRequest, Request},
+    call::{GrpcRequest, Request, grpc::unary_reply},
     error::ApiError,
-    grpc::unary_reply,
-    handlers::sites,
+    resources::sites,
     response::{Response, json, no_content, with_unreached_header},
 };
 

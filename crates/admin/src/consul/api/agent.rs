@@ -21,15 +21,13 @@ use super::{
     shapes::{implied_ttl_check_id, status_name},
 };
 use crate::{
-    audit::AuditSubject,
     auth::Caller,
-    body::read_body,
-    call::{Request, TEXT_BYTES_MAX},
+    call::{
+        Request, TEXT_BYTES_MAX, audit::AuditSubject, body::read_body, once::IdempotencyKey, query::time_left,
+    },
     context::Context,
     error::ApiError,
-    handlers::services::{OwnedInstance, outcome_to_error, registration_command},
-    once::IdempotencyKey,
-    query::time_left,
+    resources::services::registry::{OwnedInstance, outcome_to_error, registration_command},
     response::{Response, text},
 };
 

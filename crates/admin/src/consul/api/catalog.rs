@@ -30,12 +30,11 @@ use super::{
 };
 use crate::{
     auth::Caller,
-    call::Request,
+    call::{Request, query::TIMEOUT_DEFAULT},
     consul::{DATACENTER, host_and_port, is_datacenter},
     context::Context,
     error::ApiError,
-    handlers::instances::render_list,
-    query::TIMEOUT_DEFAULT,
+    resources::services::instances::render_list,
     response::{Body, Response, json, json_bytes, json_text, text},
     work::acquire_full_scan_permit,
 };

@@ -14,11 +14,8 @@ use super::{
     shapes::node_name,
 };
 use crate::{
-    audit::AuditSubject,
-    body::read_body,
-    call::{Request, TEXT_BYTES_MAX},
+    call::{Request, TEXT_BYTES_MAX, audit::AuditSubject, body::read_body, query::time_left},
     error::ApiError,
-    query::time_left,
     response::{Response, json},
     work::acquire_full_scan_permit,
 };

@@ -2,7 +2,9 @@
 
 use gogate_cluster::state::{Agent, InstanceHealth, Ownership};
 
-use crate::{auth::Caller, consul::host_and_port, context::Context, handlers::services::is_unspecified};
+use crate::{
+    auth::Caller, consul::host_and_port, context::Context, resources::services::registry::is_unspecified,
+};
 
 /// The prefix of the ids that Nomad registers.
 const NOMAD_ID_PREFIX: &str = "_nomad-";

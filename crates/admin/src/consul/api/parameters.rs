@@ -9,7 +9,7 @@ use gogate_config::{percent::decode_strict, problem::shown};
 use http::request::Parts;
 use tokio::time::Instant;
 
-use crate::{error::ApiError, query::TIMEOUT_DEFAULT};
+use crate::{call::query::TIMEOUT_DEFAULT, error::ApiError};
 
 /// Maximum length of an id in a path. It allows for a check id that contains an instance id.
 const ID_BYTES_MAX: usize = 300;

@@ -16,7 +16,8 @@ use serde_json::{Map, Value};
 
 use super::{parameters::parse_go_duration, shapes::parse_status};
 use crate::{
-    call::TEXT_BYTES_MAX, consul::host_and_port, error::ApiError, handlers::services::is_unspecified,
+    call::TEXT_BYTES_MAX, consul::host_and_port, error::ApiError,
+    resources::services::registry::is_unspecified,
 };
 
 /// Maximum number of tags, and of metadata entries, of an instance. It is generous because Traefik labels are

@@ -5,10 +5,9 @@ use gogate_control::watch::Form;
 use gogate_proto::v1;
 
 use crate::{
-    call::GrpcRequest,
+    call::{GrpcRequest, grpc::unary_reply},
     error::ApiError,
-    grpc::unary_reply,
-    handlers::consumers::{
+    resources::consumers::{
         accounts, bans, credits,
         import::{ImportOptions, import},
         keys,

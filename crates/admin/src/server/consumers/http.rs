@@ -7,10 +7,13 @@ use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 
 use crate::{
-    body::{Fields, claim_for_parsing, read_body},
-    call::Request,
+    call::{
+        Request,
+        body::{Fields, claim_for_parsing, read_body},
+        query::Query,
+    },
     error::ApiError,
-    handlers::consumers::{
+    resources::consumers::{
         accounts, bans, credits,
         export::{CsvLayout, ExportFormat, UsageExport},
         import::{ImportOptions, import},
@@ -19,7 +22,6 @@ use crate::{
         usage::UsageQuery,
         usage_watch,
     },
-    query::Query,
     response::{Response, json, no_content},
 };
 

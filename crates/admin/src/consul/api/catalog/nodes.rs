@@ -13,7 +13,7 @@ use crate::{
         host_and_port,
     },
     error::ApiError,
-    handlers::instances::render_list,
+    resources::services::instances::render_list,
     response::{Response, json_bytes, json_text},
     work::acquire_full_scan_permit,
 };

@@ -1,0 +1,5 @@
+//! Checks and formats that several resources share.
+
+pub(crate) mod required_format;
+pub(crate) mod state_growth;
+pub(crate) mod time;
