@@ -171,7 +171,7 @@ pub struct Proxy {
     inherited_health: Mutex<HealthSnapshot>,
     ticket_keys: SharedTicketKeys,
     zone: OnceLock<Arc<str>>,
-    families: Arc<upstream::family::ServiceFamilies>,
+    families: Arc<upstream::traffic::ServiceFamilies>,
     /// Whether listeners on `0.0.0.0` also accept IPv6.
     dual_stack: AtomicBool,
 }

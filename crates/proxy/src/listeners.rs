@@ -12,7 +12,7 @@ use gogate_http::{net::dual_stack, takeover::Sockets};
 use super::{
     OpenListener, Proxy, RoutingTable,
     downstream::{
-        http3::sockets::WorkerSockets, listener::BoundSockets, permit::NodeListener, thread::Command,
+        http3::steering::WorkerSockets, listener::BoundSockets, permit::NodeListener, thread::Command,
         udp::listener::BoundSocket,
     },
 };

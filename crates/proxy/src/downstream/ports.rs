@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::{
     downstream::{
-        http3::{sockets::WorkerSockets, steering},
+        http3::steering::{self, WorkerSockets},
         udp::{listener::BoundSocket, overflows::Overflows},
     },
     upstream::target::enlarge_datagram_buffers,

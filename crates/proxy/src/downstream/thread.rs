@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::{
     downstream::{
-        http3::{accept::Http3Handle, ports::Http3Ports, sockets::WorkerSockets},
+        http3::{accept::Http3Handle, ports::Http3Ports, steering::WorkerSockets},
         listener,
         permit::{Listener, NodeListener, evict_for_memory},
         udp::{

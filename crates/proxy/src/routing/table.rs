@@ -27,9 +27,9 @@ use crate::{
     },
     shared::Slots,
     upstream::{
-        family::ServiceFamilies,
         names::Names,
         plan::{ReleaseIdentity, Upstream},
+        traffic::ServiceFamilies,
     },
 };
 

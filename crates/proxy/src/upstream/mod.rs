@@ -19,7 +19,6 @@ pub(super) mod clock;
 mod coalescing_writer;
 pub(super) mod connection;
 pub(super) mod endpoint;
-pub(super) mod family;
 pub(super) mod fastcgi;
 pub(super) mod forbidden;
 pub(super) mod health;
@@ -73,11 +72,11 @@ pub(crate) use self::{
 };
 use crate::upstream::{
     clock::instant_to_ms,
-    family::ServiceFamilies,
     local_endpoint::{LocalEndpoint, SessionStanding},
     plan::Upstream,
     queue::Grant,
     selector::{AdmittedRequest, EndpointSelector},
+    traffic::ServiceFamilies,
 };
 
 /// One worker's state for a service.

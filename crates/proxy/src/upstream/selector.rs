@@ -14,7 +14,6 @@ use crate::upstream::{
     balance::{Balancer, EndpointFilter, FastRng, PickContext},
     candidates::Candidates,
     clock::instant_to_ms,
-    family::ServiceFamilies,
     load::counts_requests_in_flight,
     local_endpoint::{LocalEndpoint, SessionStanding, Standing},
     outage::Outage,
@@ -22,6 +21,7 @@ use crate::upstream::{
     pool::Pool,
     query::{EndpointQuery, Refusal},
     queue::{Grant, Wakeup, Wanted},
+    traffic::ServiceFamilies,
 };
 
 /// An endpoint that has admitted a request. The request already counts in the endpoint's node-wide load.

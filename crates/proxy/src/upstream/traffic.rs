@@ -1,13 +1,22 @@
 //! The state of a service's traffic that all workers share. It survives reloads for as long as the service exists.
+//!
+//! A service and its subsets form a family. They are balanced separately but can have the same endpoints, so they share the number of
+//! requests in flight. Workers look up these counters once, and only for a service that counts its requests.
 
 use std::{
-    collections::HashSet,
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    collections::{HashMap, HashSet},
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicU32, AtomicU64},
+    },
 };
 
 use arc_swap::ArcSwap;
+use gogate_config::document::declared_name;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-use crate::upstream::{family::ServiceFamily, queue::WaitQueue, retry::Budget, stall::ServiceResponses};
+use crate::upstream::{queue::WaitQueue, retry::Budget, stall::ServiceResponses};
 
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTraffic {
@@ -36,5 +45,48 @@ pub(super) struct BalancerTurns {
 impl ServiceTraffic {
     pub(crate) fn retry_budget(&self) -> &Budget {
         self.retry_budget.get_or_init(Box::default)
+    }
+}
+
+/// The families of a node's services.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceFamilies(WeakMap<ServiceFamily>);
+
+/// The state that a declared service shares with its subsets.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceFamily {
+    in_flight: WeakMap<AtomicU32>,
+    /// Signals the end of a request at an endpoint that several members of the family use.
+    pub(crate) capacity_freed: Notify,
+}
+
+/// A map whose values exist for as long as they are in use.
+#[derive(Debug, Default)]
+struct WeakMap<T>(Mutex<HashMap<Box<str>, Weak<T>>>);
+
+impl ServiceFamilies {
+    pub(super) fn of_service(&self, name: &str) -> Arc<ServiceFamily> {
+        self.0.get_or_create(declared_name(name))
+    }
+}
+
+impl ServiceFamily {
+    pub(super) fn in_flight_counter(&self, address: &str) -> Arc<AtomicU32> {
+        self.in_flight.get_or_create(address)
+    }
+}
+
+impl<T: Default> WeakMap<T> {
+    fn get_or_create(&self, key: &str) -> Arc<T> {
+        let mut entries = self.0.lock();
+        if let Some(value) = entries.get(key).and_then(Weak::upgrade) {
+            return value;
+        }
+        if entries.len() == entries.capacity() {
+            entries.retain(|_, value| value.strong_count() > 0);
+        }
+        let value = Arc::default();
+        entries.insert(key.into(), Arc::downgrade(&value));
+        value
     }
 }

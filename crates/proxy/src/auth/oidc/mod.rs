@@ -12,7 +12,6 @@ mod cookies;
 mod ended;
 mod endpoints;
 mod error;
-mod expiry;
 mod form;
 mod id_token;
 mod key;

@@ -16,14 +16,13 @@ use super::{
     claims::{ClaimMap, NeededClaims},
     client_authentication::ClientCredentials,
     error::{LoginError, describe_refusal, quoted},
-    expiry::{TokenExpiry, add_duration},
     form::with_query,
     id_token::{IdToken, IdTokenRules, TokenBinding, nonce_hash},
     provider::{Discovery, Provider},
     provider_logout::{HINT_PARAMETER, ProviderLogout},
     scope::{ForwardedTokens, SessionScope, parameters_hash, scope_parameter},
     session::{Session, SessionId},
-    token_response::{TokenError, TokenResponse},
+    token_response::{TokenError, TokenExpiry, TokenResponse, add_duration},
     userinfo::{collect_claims, distrust_lost_flags, fetch_current_claims},
 };
 use crate::auth::unverified_claims::VerifiableClaim;

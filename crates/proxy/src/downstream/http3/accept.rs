@@ -23,8 +23,7 @@ use super::{
     connection::Http3Connection,
     endpoint::Endpoint,
     server_names,
-    sockets::WorkerSockets,
-    steering::{self, Datagram, Forwarder},
+    steering::{self, Datagram, Forwarder, WorkerSockets},
 };
 use crate::{
     downstream::{

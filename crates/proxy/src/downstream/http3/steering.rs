@@ -8,11 +8,12 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, UdpSocket},
     os::{
         linux::net::SocketAddrExt,
         unix::net::{SocketAddr as UnixAddress, UnixDatagram},
     },
+    sync::Arc,
     time::Duration,
 };
 
@@ -34,6 +35,16 @@ const BATCH_BYTES: usize = 60 << 10;
 pub(crate) struct Owner {
     generation: u8,
     worker: u16,
+}
+
+/// The sockets of one worker for one listener.
+#[derive(Debug)]
+pub(crate) struct WorkerSockets {
+    pub(crate) udp: UdpSocket,
+    pub(crate) unix: UnixDatagram,
+    pub(crate) owner: Owner,
+    /// Shows the process's list of UDP ports that the port is still bound.
+    pub(crate) port_guard: Arc<()>,
 }
 
 /// A received datagram. Two releases exchange this encoding during an upgrade, so it must not change.

@@ -15,7 +15,7 @@ use gogate_http::{
 use socket2::SockRef;
 use tokio::{net::UdpSocket, sync::Notify};
 
-use super::{backlog::copy_datagram, timeouts::SILENCE_TIMEOUT_DEFAULT};
+use super::backlog::copy_datagram;
 use crate::{
     exchange::server::Server,
     upstream::{
@@ -29,6 +29,8 @@ use crate::{
 pub(super) const ADDRESSES_MAX: usize = 8;
 /// The size of the largest first datagram that is kept for another endpoint.
 const RETRIED_BYTES_MAX: usize = 2048;
+/// The default time without a response after which an endpoint is assumed to have stopped.
+pub(super) const SILENCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
 /// A connected socket, so that the kernel discards datagrams from anyone but the endpoint.
 #[derive(Debug)]

@@ -16,7 +16,6 @@ mod selection;
 mod session;
 mod session_task;
 pub(super) mod socket;
-mod timeouts;
 mod trial;
 
 /// The `reason` labels of dropped datagrams. A datagram that a policy or an unavailable service stops has the reason of that

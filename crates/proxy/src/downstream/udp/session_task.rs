@@ -16,11 +16,10 @@ use tokio::io::Interest;
 use super::{
     drop_reason,
     link::Link,
-    rules::Rules,
+    rules::{ResponseTimeouts, Rules},
     selection::Attempts,
     session::{Session, SessionTable},
     socket::local_drop_reason,
-    timeouts::ResponseTimeouts,
 };
 use crate::downstream::large::box_pin_in_place;
 

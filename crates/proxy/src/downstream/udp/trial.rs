@@ -14,7 +14,10 @@ use gogate_http::worker::error::ProxyError;
 use tokio::{io::Interest, task::JoinSet};
 
 use super::{
-    backlog::copy_datagram, link::Link, rules::Rules, socket::local_drop_reason, timeouts::ResponseTimeouts,
+    backlog::copy_datagram,
+    link::Link,
+    rules::{ResponseTimeouts, Rules},
+    socket::local_drop_reason,
 };
 use crate::{
     exchange::server::Server,

@@ -29,10 +29,7 @@ use gogate_proto::extensions::{
 use http::{HeaderMap, HeaderValue, Version, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{
-    extension_call::{ExtensionCall, call_headers},
-    extension_head::PresentedRequest,
-};
+use super::extension_call::{ExtensionCall, PresentedRequest, call_headers};
 use crate::{
     exchange::{
         actions::forward::ForwardOptions,

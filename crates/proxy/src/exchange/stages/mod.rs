@@ -9,7 +9,6 @@ pub(super) mod error_service;
 mod ext_authz;
 pub(super) mod ext_proc;
 mod extension_call;
-mod extension_head;
 pub(super) mod file_or_service;
 pub(super) mod mirrors;
 pub(crate) mod models;

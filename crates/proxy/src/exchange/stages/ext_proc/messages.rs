@@ -15,7 +15,7 @@ use http::{StatusCode, header, response};
 
 use super::flow::BodyMessage;
 use crate::{
-    exchange::stages::extension_head::{PresentedRequest, header_lines},
+    exchange::stages::extension_call::{PresentedRequest, header_lines},
     extension::{
         call::CallFailure,
         grpc_refusal,

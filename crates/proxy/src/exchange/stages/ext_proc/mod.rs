@@ -28,10 +28,7 @@ use self::{
     outbox::Outbox,
     session::{Interrupted, Session},
 };
-use super::{
-    extension_call::{ExtensionCall, call_headers},
-    extension_head::PresentedRequest,
-};
+use super::extension_call::{ExtensionCall, PresentedRequest, call_headers};
 use crate::{
     exchange::{
         actions::forward::ForwardOptions,
