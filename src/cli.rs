@@ -6,43 +6,27 @@
 //! through `gogate_client`, and use the environment variables that `main` passes in.
 
 mod backends;
-mod backup_file;
 mod ban;
 mod budget;
 mod cache;
 mod canary;
 mod certificate;
-mod certificate_account;
-mod certificate_export;
-mod certificate_files;
-mod certificate_import;
-mod change;
-mod change_options;
 pub mod check;
 mod cluster;
 mod config;
-mod config_diff;
 mod connection;
 mod consumer;
-mod consumer_csv;
-mod consumer_import;
-mod consumer_usage;
 mod context;
-mod context_file;
 mod dev;
-mod document_entry;
 mod document_file;
 mod examples;
 mod explain;
 mod failures;
 mod fetch;
-mod impact;
 mod import;
 mod output;
-mod previous_version;
 mod probe;
 mod proxy;
-mod restore_progress;
 mod route;
 mod sample;
 mod secret;
@@ -55,7 +39,6 @@ mod suggestions;
 mod tests;
 mod token;
 mod top;
-mod trial;
 
 use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
 

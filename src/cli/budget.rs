@@ -6,8 +6,8 @@ use gogate_api as api;
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
+    config::document_entry::{Entry, NewEntry, Section},
     connection::Access,
-    document_entry::{Entry, NewEntry, Section},
     fetch::fetch,
     output::{Table, or_dash, show, text_or_dash},
 };

@@ -14,10 +14,10 @@ use serde_json::json;
 use super::{
     CliError, Format,
     client::{Call, Client, Error, encode},
+    config::trial::OUTAGE_MAX,
     connection::Access,
     fetch::{fetch, find, get},
     output::{Table, not_found, printable, show},
-    trial::OUTAGE_MAX,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,5 +1,9 @@
 //! `gogate certificate`: the certificates of the gateway document and their state on each node.
 
+mod account;
+mod export;
+mod import;
+
 use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
@@ -7,13 +11,12 @@ use gogate_api as api;
 use http::Method;
 use serde_json::{Value, json};
 
+use self::account::Account;
 use super::{
     CliError, Format,
-    certificate_account::Account,
-    certificate_export, certificate_import,
     client::{Call, Client, encode},
+    config::document_entry::{Entry, NewEntry, Section},
     connection::Access,
-    document_entry::{Entry, NewEntry, Section},
     fetch::{fetch, parse, text},
     output::{Table, or_dash, print, report, show, text_or_dash},
 };
@@ -104,8 +107,8 @@ impl Certificate {
                 let call = Call::new(Method::POST, format!("/v1/certificates/{}/renew", encode(&name)));
                 show_certificate(output, &client.with_timeout(RENEW_TIMEOUT).call(&call).await?.json()?)
             }
-            Self::Import { path } => certificate_import::run(client, output, &path).await,
-            Self::Export { name, dir } => certificate_export::run(client, output, &name, &dir).await,
+            Self::Import { path } => import::run(client, output, &path).await,
+            Self::Export { name, dir } => export::run(client, output, &name, &dir).await,
             Self::Account { command } => command.unwrap_or(Account::List).run(client, output).await,
             Self::Root => {
                 let pem = text(client, &Call::get("/v1/internal-ca")).await?;

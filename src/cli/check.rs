@@ -2,6 +2,8 @@
 //!
 //! Prints every problem found, or a one-line summary if the file is valid.
 
+mod certificates;
+
 use std::{
     io::{self, Write},
     path::{Path, PathBuf},
@@ -21,7 +23,7 @@ use gogate_proxy::find_auth_bypasses;
 use serde_json::json;
 
 use super::{
-    CliError, Format, certificate_files,
+    CliError, Format,
     document_file::{self, DocumentReader, VariableOptions, parse_part_name},
     output::report,
 };
@@ -159,7 +161,7 @@ fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
     match gogate_config::kind(text) {
         Kind::Document => {
             let (document, mut warnings) = gogate_config::check::document_and_warnings(text)?;
-            let (problems, more) = certificate_files::validate(&document);
+            let (problems, more) = certificates::validate(&document);
             let more = find_auth_bypasses(&document).into_iter().chain(more).collect();
             warnings.extend(gogate_config::check::with_written_paths(text, more));
             warnings.extend(gogate_config::check::unused_entries(text, &document));
@@ -184,7 +186,7 @@ fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
 /// Reports referenced files that cannot be read. These are only warnings, because documents are also checked
 /// on machines that run no node.
 fn unreadable_file_warnings(text: &str) -> impl Iterator<Item = Problem> {
-    // Skip certificate files, which `certificate_files` checks, and DNS commands, which may be found via
+    // Skip certificate files, which `certificates::validate` checks, and DNS commands, which may be found via
     // `PATH`.
     let is_skipped = |key: &FileKey| {
         key.path.starts_with("certificates.") && !key.path.contains(".acme.")

@@ -1,5 +1,8 @@
 //! `gogate cluster`: status, membership changes, backups, recovery and upgrades.
 
+mod backup_file;
+mod restore_progress;
+
 use std::{
     path::{Path, PathBuf},
     time::Duration,
@@ -11,14 +14,13 @@ use http::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
+use self::backup_file::BackupStart;
 use super::{
     CliError, Format,
-    backup_file::{self, BackupStart},
     client::{Call, Client},
     connection::Access,
     fetch::{execute, fetch, get, parse},
     output::{Table, cell, not_found, or_dash, printable, report, show},
-    restore_progress,
 };
 use crate::node::offline;
 

@@ -1,5 +1,13 @@
 //! `gogate config`: read and change the gateway document.
 
+pub(super) mod change;
+mod change_options;
+mod diff;
+pub(super) mod document_entry;
+mod impact;
+mod previous_version;
+pub(super) mod trial;
+
 use std::{
     collections::BTreeMap,
     io::Write,
@@ -15,19 +23,19 @@ use gogate_proxy::find_auth_bypasses;
 use http::{Method, header};
 use serde_json::{Value, json};
 
+use self::{
+    change::RedactedDocument,
+    change_options::{CallOptions, ChangeOptions, with_parameter},
+    diff::Diff,
+    trial::{Confirm, TrialOptions},
+};
 use super::{
     CliError, Environment, Format,
-    change::{self, RedactedDocument},
-    change_options::{CallOptions, ChangeOptions, with_parameter},
     client::{self, Call, Client},
-    config_diff::Diff,
     connection::Access,
     document_file::{self, VariableOptions, parse_part_name},
     fetch::{self, fetch, parse},
-    impact,
     output::{Table, or_dash, print, printable, report, show, text_or_dash},
-    previous_version,
-    trial::{self, Confirm, TrialOptions},
 };
 
 /// Maximum number of attempts for a change that keeps conflicting with concurrent changes.

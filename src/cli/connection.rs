@@ -10,7 +10,7 @@ use clap::Args;
 use super::{
     CliError, Environment,
     client::Client,
-    context_file::{Context, ContextFile},
+    context::file::{Context, ContextFile},
     output::{printable, warn_of_unreached_nodes},
 };
 

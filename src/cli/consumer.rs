@@ -1,5 +1,9 @@
 //! `gogate consumer`: manages consumers and their API keys.
 
+mod csv;
+mod import;
+mod usage;
+
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
@@ -8,13 +12,12 @@ use gogate_config::document::{HOW_TO_HASH_A_KEY, sha256_hash};
 use http::Method;
 use serde_json::json;
 
+use self::usage::{CreditOptions, UsageOptions};
 use super::{
     CliError, Format,
     ban::{RESPONSE_TIMEOUT, bans_of, bans_table},
     client::{Call, Client, encode},
     connection::Access,
-    consumer_import,
-    consumer_usage::{CreditOptions, UsageOptions},
     fetch::{execute, fetch, fetch_pages, find, get},
     output::{self, Table, or_dash, report, show, text_or_dash},
 };
@@ -61,7 +64,7 @@ pub(super) enum Consumer {
         #[arg(long)]
         plan: Option<String>,
         #[command(flatten)]
-        options: consumer_import::ImportOptions,
+        options: import::ImportOptions,
     },
     /// List the plans with their numbers of consumers
     Plans,
@@ -210,7 +213,7 @@ impl Consumer {
             Self::Usage(options) => options.run(client, output).await,
             Self::Credit(options) => options.run(client, output).await,
             Self::Import { file, plan, options } => {
-                consumer_import::run(client, output, &file, plan.as_deref(), &options).await
+                import::run(client, output, &file, plan.as_deref(), &options).await
             }
             Self::Plans => {
                 let (plans, value) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;

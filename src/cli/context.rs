@@ -1,14 +1,16 @@
 //! `gogate context`: manages the named contexts, each with the addresses and credentials of one cluster.
 
+pub(super) mod file;
+
 use std::path::{self, PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use self::file::{ContextFile, Contexts};
 use super::{
     CliError, Environment, Format,
     connection::{ConnectionOptions, Selection, connect},
-    context_file::{ContextFile, Contexts},
     output::{Table, cell, report, show},
 };
 

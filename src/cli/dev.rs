@@ -26,7 +26,7 @@ use super::{
     CliError, Environment,
     client::{Call, Client},
     connection::CONTEXT_VARIABLE,
-    context_file::DIRECTORY_VARIABLES,
+    context::file::DIRECTORY_VARIABLES,
     fetch,
     output::shell_word,
     stop::StopSignal,

@@ -7,10 +7,12 @@ use serde_json::Value;
 
 use super::{
     CliError, Format,
-    change::{join_names, promoted_canaries},
     client::{Call, Client},
+    config::{
+        change::{join_names, promoted_canaries},
+        document_entry::{Entry, NewEntry, Section},
+    },
     connection::Access,
-    document_entry::{Entry, NewEntry, Section},
     fetch::fetch,
     output::{Table, cell, printable, show, text_or_dash},
 };

@@ -14,10 +14,10 @@ use serde_json::json;
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
+    config::trial::{follow_secret_watch, parse_trial_duration},
     connection::Access,
     fetch::{execute, fetch, find},
     output::{Table, not_found, or_dash, printable, report, show, text_or_dash},
-    trial::{follow_secret_watch, parse_trial_duration},
 };
 
 /// A node responds only when all nodes have compiled the document with the new value.

@@ -11,8 +11,8 @@ use serde_json::json;
 
 use super::{
     CliError, Format,
-    change::join_names,
     client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
+    config::change::join_names,
     connection::Access,
     fetch::{execute, fetch},
     output::{Table, or_dash, print_chunk, printable, report, show, stream_item, time_of_day},

@@ -11,7 +11,7 @@ use super::{
     row::{Column, View, format_milliseconds, format_percent, format_rate},
     state::{TABS, TopState},
 };
-use crate::cli::{output::printable, trial::describe_regression};
+use crate::cli::{config::trial::describe_regression, output::printable};
 
 /// Fraction of failed requests at which the summary reports a problem.
 const ERROR_RATIO_MAX: f64 = 0.01;

@@ -14,8 +14,7 @@ use gogate_site::{
 };
 use serde_json::Value;
 
-use super::client::Download;
-use crate::node::offline;
+use crate::{cli::client::Download, node::offline};
 
 /// The start of a backup, up to the chunk in which its state ends.
 #[derive(Default)]

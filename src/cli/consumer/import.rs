@@ -17,10 +17,10 @@ use gogate_config::{
 use http::Method;
 use serde_json::json;
 
-use super::{
+use super::csv;
+use crate::cli::{
     CliError, Format,
     client::{Call, Client},
-    consumer_csv,
     fetch::fetch,
     output::{Table, printable, show},
 };
@@ -35,7 +35,7 @@ const CSV_SEPARATORS: [char; 3] = [',', ';', '\t'];
 type Consumers = BTreeMap<String, api::ImportedConsumer>;
 
 #[derive(clap::Args)]
-pub(super) struct ImportOptions {
+pub(in crate::cli) struct ImportOptions {
     /// Show what the import would create, remove and bring back, without importing anything
     #[arg(long)]
     dry_run: bool,
@@ -135,7 +135,7 @@ fn parse(text: &str, plans: &[&str]) -> Result<Consumers, Problem> {
     } else {
         match yaml::parse(text) {
             Ok(Some(root)) if child(&root, "consumers").is_some() => parse_kong_file(&root)?,
-            parsed => match consumer_csv::parse(text, plans)? {
+            parsed => match csv::parse(text, plans)? {
                 Some(consumers) => consumers,
                 None if first_line.contains(CSV_SEPARATORS) && !first_line.starts_with('{') => {
                     return Err(missing_header(1));

@@ -4,7 +4,7 @@ use gogate_api as api;
 use gogate_config::named_parts::{DEFAULT_PART, has_named_parts};
 use http::{HeaderName, Method, header};
 
-use super::{
+use crate::cli::{
     client::{Call, Client, Error},
     fetch::fetch,
     output::printable,

@@ -5,13 +5,13 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 use gogate_config::named_parts::sweeping_removals;
 
-use super::{
+use crate::cli::{
     CliError,
     client::{Call, encode},
 };
 
 #[derive(Args, Default)]
-pub(super) struct CallOptions {
+pub(in crate::cli) struct CallOptions {
     /// Reason for the change, shown in `config log` and the console
     #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true)]
     message: Option<String>,
@@ -21,9 +21,9 @@ pub(super) struct CallOptions {
 }
 
 #[derive(Args, Default)]
-pub(super) struct ChangeOptions {
+pub(in crate::cli) struct ChangeOptions {
     #[command(flatten)]
-    pub(super) call: CallOptions,
+    pub(in crate::cli) call: CallOptions,
     /// On a terminal, do not ask before removing all listeners, most routes or a team's part
     #[arg(short, long)]
     yes: bool,

@@ -18,46 +18,47 @@ use gogate_config::{
 use gogate_control::atomic_file;
 use serde::Serialize;
 
-use super::{CliError, Environment, output};
+use crate::cli::{CliError, Environment, output};
 
 /// The variables that locate the file, each with the path from its value to the configuration directory.
-pub(super) const DIRECTORY_VARIABLES: [(&str, &str); 2] = [("XDG_CONFIG_HOME", ""), ("HOME", ".config")];
+pub(in crate::cli) const DIRECTORY_VARIABLES: [(&str, &str); 2] =
+    [("XDG_CONFIG_HOME", ""), ("HOME", ".config")];
 
 /// The addresses of one cluster, with the credentials for it.
 #[derive(Default, Serialize)]
-pub(super) struct Context {
+pub(in crate::cli) struct Context {
     /// The addresses of the nodes, separated by commas.
-    pub(super) admin: String,
+    pub(in crate::cli) admin: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) token: Option<String>,
+    pub(in crate::cli) token: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) token_file: Option<PathBuf>,
+    pub(in crate::cli) token_file: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) ca: Option<PathBuf>,
+    pub(in crate::cli) ca: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) cert: Option<PathBuf>,
+    pub(in crate::cli) cert: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) key: Option<PathBuf>,
+    pub(in crate::cli) key: Option<PathBuf>,
 }
 
 /// The content of the file.
 #[derive(Default, Serialize)]
-pub(super) struct Contexts {
+pub(in crate::cli) struct Contexts {
     /// The name that `gogate context use` has selected.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) current: Option<String>,
+    pub(in crate::cli) current: Option<String>,
     #[serde(rename = "contexts")]
-    pub(super) by_name: BTreeMap<String, Context>,
+    pub(in crate::cli) by_name: BTreeMap<String, Context>,
 }
 
 /// The location of the file, which need not exist.
-pub(super) struct ContextFile {
+pub(in crate::cli) struct ContextFile {
     directory: PathBuf,
 }
 
 impl Context {
     /// Returns the stored token, or else the content of the token file.
-    pub(super) fn read_token(&self) -> Result<Option<String>, CliError> {
+    pub(in crate::cli) fn read_token(&self) -> Result<Option<String>, CliError> {
         let Some(file) = &self.token_file else { return Ok(self.token.clone()) };
         let failed = |problem: &str| CliError::Failed(format!("token file {}: {problem}", file.display()));
         let text = gogate_config::read(file).map_err(|problem| failed(&problem.message()))?;
@@ -70,7 +71,7 @@ impl Context {
 
 impl Contexts {
     /// Returns the context `name`, or an error that lists the existing names.
-    pub(super) fn get(&self, name: &str) -> Result<&Context, CliError> {
+    pub(in crate::cli) fn get(&self, name: &str) -> Result<&Context, CliError> {
         self.by_name.get(name).ok_or_else(|| {
             let names: Vec<&str> = self.by_name.keys().map(String::as_str).collect();
             let hint = if names.is_empty() {
@@ -85,7 +86,7 @@ impl Contexts {
 
 impl ContextFile {
     /// Locates the file. As the XDG specification requires, a variable with a relative path is ignored.
-    pub(super) fn locate(environment: &Environment) -> Result<Self, CliError> {
+    pub(in crate::cli) fn locate(environment: &Environment) -> Result<Self, CliError> {
         let mut directories = DIRECTORY_VARIABLES
             .iter()
             .filter_map(|(variable, below)| Some(Path::new(environment.get(*variable)?).join(below)));
@@ -102,7 +103,7 @@ impl ContextFile {
     }
 
     /// Reads the contexts. There are none if the file does not exist.
-    pub(super) fn read(&self) -> Result<Contexts, CliError> {
+    pub(in crate::cli) fn read(&self) -> Result<Contexts, CliError> {
         let path = self.path();
         // The directory is inaccessible if `sudo -u` has kept another user's HOME. That user's contexts do not apply.
         if !self.directory.is_dir()
@@ -124,7 +125,7 @@ impl ContextFile {
     }
 
     /// Applies `change` to the contexts, and replaces the file atomically unless `change` fails.
-    pub(super) fn update<T>(
+    pub(in crate::cli) fn update<T>(
         &self,
         change: impl FnOnce(&mut Contexts) -> Result<T, CliError>,
     ) -> Result<T, CliError> {

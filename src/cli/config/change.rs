@@ -12,7 +12,7 @@ use gogate_config::{
 };
 use serde_json::{Map, Value, json};
 
-use super::{client::Client, fetch::get};
+use crate::cli::{client::Client, fetch::get};
 
 /// The document sections that contain named entries, as `(plural, singular)`.
 const DOCUMENT_SECTIONS: [(&str, &str); 7] = [
@@ -221,7 +221,7 @@ pub(super) async fn missing_site_warnings(client: &Client, document: &Document) 
 }
 
 /// Returns the canaries that have replaced their routes' stable services.
-pub(super) async fn promoted_canaries(client: &Client) -> Vec<api::Canary> {
+pub(in crate::cli) async fn promoted_canaries(client: &Client) -> Vec<api::Canary> {
     let mut canaries: Vec<api::Canary> = get(client, "/v1/canaries?stale=true").await.unwrap_or_default();
     canaries.retain(|canary| canary.state == "promoted" || canary.last_good_release.is_some());
     canaries
@@ -235,7 +235,7 @@ fn describe_routes(names: &[&str]) -> String {
     format!("requests for {} {}", if names.len() == 1 { "route" } else { "routes" }, join_names(names))
 }
 
-pub(super) fn join_names(names: &[&str]) -> String {
+pub(in crate::cli) fn join_names(names: &[&str]) -> String {
     let mut list = names.iter().take(PRINTED_NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
     if names.len() > PRINTED_NAMES_MAX {
         list.push_str(&format!(" and {} more", names.len() - PRINTED_NAMES_MAX));

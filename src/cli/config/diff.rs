@@ -10,17 +10,18 @@ use gogate_config::{
 use gogate_control::change::to_api_opening;
 use serde_json::json;
 
-use super::{
+use super::impact;
+use crate::cli::{
     CliError, Format,
     client::{self, Call, Client},
     connection::Access,
     document_file::{self, DocumentReader, VariableOptions, parse_part_name},
-    fetch, impact,
+    fetch,
     output::report,
 };
 
 #[derive(Args)]
-pub(super) struct Diff {
+pub(in crate::cli) struct Diff {
     /// Old version number or file [default: the version before B]
     a: Option<String>,
     /// New version number or file [default: the current version]
@@ -33,7 +34,7 @@ pub(super) struct Diff {
     stale: bool,
     /// Exit with 0 if the documents mean the same, with 1 if they differ, and with 2 if the comparison fails
     #[arg(long)]
-    pub(super) exit_code: bool,
+    pub(in crate::cli) exit_code: bool,
     #[command(flatten)]
     variables: VariableOptions,
 }

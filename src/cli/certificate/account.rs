@@ -11,7 +11,7 @@ use gogate_config::saved_text::without_mark;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{
+use crate::cli::{
     CliError, Format,
     client::{Call, Client},
     fetch::{fetch, find},
@@ -23,7 +23,7 @@ const ACCOUNTS_PATH: &str = "/v1/acme-accounts";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(70);
 
 #[derive(Subcommand)]
-pub(super) enum Account {
+pub(in crate::cli) enum Account {
     /// List the accounts with their URLs
     List,
     /// Show one account

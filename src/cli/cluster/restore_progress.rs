@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use gogate_api as api;
 use tokio::time::{Instant, sleep};
 
-use super::{
+use crate::cli::{
     client::{Client, Error},
     fetch::get,
 };

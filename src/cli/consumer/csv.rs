@@ -13,7 +13,7 @@ use gogate_config::{
     problem::nearest,
 };
 
-use super::output::printable;
+use crate::cli::output::printable;
 
 const SEPARATORS: [u8; 4] = *b",;\t|";
 

@@ -2,7 +2,7 @@
 
 use gogate_control::rollouts::trials::parse_revert_author;
 
-use super::{CliError, client::Client, fetch::newest_versions, output::printable};
+use crate::cli::{CliError, client::Client, fetch::newest_versions, output::printable};
 
 /// Returns the version to restore and the newest version of `part`, or of the whole document. The choice is printed to stderr,
 /// so that stdout stays valid JSON or YAML.

@@ -9,7 +9,7 @@ use gogate_control::rollouts::secret_watches;
 use http::Method;
 use serde_json::Value;
 
-use super::{
+use crate::cli::{
     CliError, Format,
     client::{Call, Client, encode},
     fetch::{fetch, get, parse},
@@ -19,12 +19,12 @@ use super::{
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a watch is followed without a response, for example during an election or a restart.
-pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(60);
+pub(in crate::cli) const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 const PRINTED_DECISIONS_MAX: usize = 20;
 
 #[derive(Args, Default, Clone, Copy)]
-pub(super) struct TrialOptions {
+pub(in crate::cli) struct TrialOptions {
     /// Revert the change unless `gogate config confirm` follows within this time, such as 5m
     #[arg(long, value_name = "DURATION", value_parser = parse_trial_duration)]
     confirm_within: Option<Duration>,
@@ -34,7 +34,7 @@ pub(super) struct TrialOptions {
 }
 
 #[derive(Args)]
-pub(super) struct Confirm {
+pub(in crate::cli) struct Confirm {
     /// Version to confirm [default: the only version on trial]
     version: Option<u64>,
     /// Confirm the version that changed this part
@@ -42,7 +42,7 @@ pub(super) struct Confirm {
     part: Option<String>,
 }
 
-pub(super) fn parse_trial_duration(text: &str) -> Result<Duration, &'static str> {
+pub(in crate::cli) fn parse_trial_duration(text: &str) -> Result<Duration, &'static str> {
     let duration = parse_duration(text).ok().filter(|duration| (1..=24 * 3600).contains(&duration.as_secs()));
     duration.ok_or("expected a duration from 1s to 24h, such as 5m")
 }
@@ -118,7 +118,7 @@ async fn follow_watch(client: &Client, version: u64) -> Result<(), CliError> {
 }
 
 /// Waits for the decision about the watched rotation of `secret`.
-pub(super) async fn follow_secret_watch(
+pub(in crate::cli) async fn follow_secret_watch(
     client: &Client,
     secret: &api::StoredSecret,
     watch: Duration,
@@ -213,7 +213,7 @@ pub(super) async fn list(client: &Client, output: Format) -> Result<(), CliError
 }
 
 /// Returns a line with the figures of a regression, and a line with the command that undoes it.
-pub(super) fn describe_regression(
+pub(in crate::cli) fn describe_regression(
     api::Regression { version, previous, part, reason, .. }: &api::Regression,
 ) -> [String; 2] {
     let part = part.as_ref().map(|part| format!(" --part {part}")).unwrap_or_default();

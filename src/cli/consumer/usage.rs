@@ -7,7 +7,7 @@ use gogate_api as api;
 use http::Method;
 use serde_json::json;
 
-use super::{
+use crate::cli::{
     CliError, Format,
     client::{Call, Client, Error, encode},
     fetch::{fetch, fetch_pages},
@@ -22,7 +22,7 @@ const TARGET_COLUMNS: [&str; 7] =
     ["SERVICE", "MODEL", "REQUESTS", "INPUT TOKENS", "CACHED INPUT", "CACHE WRITES", "OUTPUT TOKENS"];
 
 #[derive(Args)]
-pub(super) struct UsageOptions {
+pub(in crate::cli) struct UsageOptions {
     /// Name of the consumer [default: all consumers]
     name: Option<String>,
     /// Length of the periods [default: the plan's `quota_per`]
@@ -58,7 +58,7 @@ pub(super) struct UsageOptions {
 }
 
 #[derive(Args)]
-pub(super) struct CreditOptions {
+pub(in crate::cli) struct CreditOptions {
     /// Name of the consumer
     name: String,
     /// Number of requests to subtract

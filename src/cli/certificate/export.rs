@@ -12,7 +12,7 @@ use gogate_control::atomic_file::StagedFile;
 use http::Method;
 use serde_json::json;
 
-use super::{
+use crate::cli::{
     CliError, Format,
     client::{Call, Client, encode},
     fetch::fetch,

@@ -12,7 +12,7 @@ use gogate_config::{certificates::ValidatedCertificate, pem};
 use http::Method;
 use serde_json::{Value, json};
 
-use super::{
+use crate::cli::{
     CliError, Format,
     client::{Call, Client, Error},
     fetch::parse,

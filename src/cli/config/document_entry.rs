@@ -10,21 +10,21 @@ use gogate_config::{Problem, named_parts::DEFAULT_PART};
 use serde_json::{Value, json};
 
 use super::{
+    change::RedactedDocument, change_options::CallOptions, get_document_call, impact, patch_call,
+    print_apply_result, submit_change,
+};
+use crate::cli::{
     CliError, Format,
-    change::RedactedDocument,
-    change_options::CallOptions,
     client::{Client, Error},
-    config::{get_document_call, patch_call, print_apply_result, submit_change},
     connection::Access,
     document_file::{failure, parse_part_name},
     fetch::{self, get, parse},
-    impact,
     output::printable,
 };
 
 /// A section of the gateway document that has commands of its own.
 #[derive(Clone, Copy)]
-pub(super) enum Section {
+pub(in crate::cli) enum Section {
     Routes,
     Budgets,
     Certificates,
@@ -41,7 +41,7 @@ impl Section {
 }
 
 #[derive(Args)]
-pub(super) struct Entry {
+pub(in crate::cli) struct Entry {
     /// Name of the entry in the gateway document
     name: String,
     /// The part of the document that has the entry
@@ -55,7 +55,7 @@ pub(super) struct Entry {
 }
 
 #[derive(Args)]
-pub(super) struct NewEntry {
+pub(in crate::cli) struct NewEntry {
     #[command(flatten)]
     entry: Entry,
     /// YAML or JSON with the keys of this one entry; `-` reads the standard input
@@ -63,11 +63,11 @@ pub(super) struct NewEntry {
 }
 
 impl Entry {
-    pub(super) fn access(&self) -> Access {
+    pub(in crate::cli) fn access(&self) -> Access {
         if self.dry_run { Access::Read } else { Access::Change }
     }
 
-    pub(super) async fn delete(
+    pub(in crate::cli) async fn delete(
         self,
         client: &Client,
         output: Format,
@@ -113,11 +113,11 @@ impl Entry {
 }
 
 impl NewEntry {
-    pub(super) fn access(&self) -> Access {
+    pub(in crate::cli) fn access(&self) -> Access {
         self.entry.access()
     }
 
-    pub(super) async fn create(
+    pub(in crate::cli) async fn create(
         self,
         client: &Client,
         output: Format,
