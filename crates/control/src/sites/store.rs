@@ -31,8 +31,10 @@ const DISK_RESERVE_BYTES: u64 = 128 << 20;
 const UNREFERENCED_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// How long a backup waits for the replacement of a damaged file.
-pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a waiting backup checks one file, and how often it checks all files, which takes much longer.
+const FILE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of contents in a group, which limits the size of a request that lists them.
 const CONTENTS_PER_GROUP_MAX: usize = 1024;
@@ -67,6 +69,20 @@ pub(super) fn group_by_size(mut contents: &[Content]) -> impl Iterator<Item = &[
         contents = rest;
         Some(group)
     })
+}
+
+/// Repeats `check` until it succeeds, while the synchronizer fetches files from other nodes. Returns the last error after `deadline`.
+fn wait_for_repair<T>(
+    deadline: Instant,
+    interval: Duration,
+    check: impl Fn() -> io::Result<T>,
+) -> io::Result<T> {
+    loop {
+        match check() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(interval),
+            result => return result,
+        }
+    }
 }
 
 impl ContentStore {
@@ -168,7 +184,7 @@ impl ContentStore {
     }
 
     /// Returns `manifests` and all contents that they refer to.
-    pub fn referenced_contents(
+    fn referenced_contents(
         &self,
         manifests: impl IntoIterator<Item = Content>,
     ) -> io::Result<BTreeSet<Content>> {
@@ -178,6 +194,18 @@ impl ContentStore {
             contents.insert(manifest);
         }
         Ok(contents)
+    }
+
+    /// Reserves and returns `manifests` and all contents that they refer to. If any of them is damaged or missing, this waits until
+    /// the node has fetched it, for `timeout` or ten seconds, whichever is shorter. Call it on a blocking thread.
+    pub fn reserve_for_backup(&self, manifests: &[Content], timeout: Duration) -> io::Result<Vec<Content>> {
+        wait_for_repair(Instant::now() + timeout.min(REPAIR_TIMEOUT), BACKUP_POLL_INTERVAL, || {
+            let contents = self.referenced_contents(manifests.iter().copied())?;
+            if !self.reserve(&contents).is_empty() {
+                return Err(io::Error::other("some files are damaged, or have not been fetched yet"));
+            }
+            Ok(Vec::from_iter(contents))
+        })
     }
 
     pub(super) fn pack_encoder(
@@ -205,15 +233,14 @@ impl ContentStore {
     fn verify_or_wait_for_repair(&self, hash: ContentHash) -> io::Result<()> {
         let deadline = Instant::now() + REPAIR_TIMEOUT;
         self.verify(hash)?;
-        while self.is_damaged(hash) {
-            if Instant::now() >= deadline {
+        wait_for_repair(deadline, FILE_POLL_INTERVAL, || {
+            if self.is_damaged(hash) {
                 return Err(io::Error::other(format!(
                     "the file {hash} is damaged, and no other node has replaced it"
                 )));
             }
-            std::thread::sleep(REPAIR_POLL_INTERVAL);
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Makes the names of all stored files durable.

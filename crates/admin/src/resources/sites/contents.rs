@@ -9,9 +9,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gogate_cluster::{Backup, BackupAttachment, PortableBackup};
-use gogate_control::sites::{
-    pack_writer::PackWriter, record::SiteRecord, store::REPAIR_TIMEOUT, sync::sites_revision,
-};
+use gogate_control::sites::{pack_writer::PackWriter, record::SiteRecord, sync::sites_revision};
 use gogate_site::{
     backup_header::BackupHeader,
     pack::{CHUNK_BYTES, pack_size},
@@ -33,8 +31,6 @@ use crate::{
 
 /// Timeout for each chunk of an upload. The whole upload may take longer than any other call.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The contents of the sites in a backup.
 pub(crate) struct BackupPack {
@@ -88,25 +84,16 @@ pub(crate) async fn back_up(
             break (backup, sites);
         }
     };
-    let deadline = Instant::now() + REPAIR_TIMEOUT.min(time_left(deadline));
-    loop {
-        let manifests: Vec<_> = sites.values().flat_map(SiteRecord::published_manifests).collect();
-        let pack = context.sites.store.run(move |store| {
-            let contents = store.referenced_contents(manifests)?;
-            if !store.reserve(&contents).is_empty() {
-                return Err(io::Error::other("some files are damaged, or have not been fetched yet"));
-            }
-            let contents = Vec::from_iter(contents);
-            Ok(BackupPack {
-                bytes: pack_size(contents.iter().copied()),
-                chunks: Box::new(store.verified_pack(&contents)),
-            })
-        });
-        match pack.await {
-            Err(_) if Instant::now() < deadline => tokio::time::sleep(REPAIR_POLL_INTERVAL).await,
-            pack => return Ok((backup, pack.map_err(store_error)?)),
-        }
-    }
+    let manifests: Vec<_> = sites.values().flat_map(SiteRecord::published_manifests).collect();
+    let timeout = time_left(deadline);
+    let pack = context.sites.store.run(move |store| {
+        let contents = store.reserve_for_backup(&manifests, timeout)?;
+        Ok(BackupPack {
+            bytes: pack_size(contents.iter().copied()),
+            chunks: Box::new(store.verified_pack(&contents)),
+        })
+    });
+    Ok((backup, pack.await.map_err(store_error)?))
 }
 
 /// Stores the pack that a portable backup contains.
