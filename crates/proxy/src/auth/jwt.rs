@@ -6,7 +6,7 @@ mod challenge;
 mod jwks;
 pub(crate) mod resource_metadata;
 mod secret_file;
-pub(crate) mod token;
+pub(super) mod token;
 mod verified;
 
 use std::{borrow::Cow, sync::Arc, time::Duration};

@@ -1,10 +1,10 @@
 //! The end of the pipeline, which performs the route's action.
 
-pub(crate) mod abandoned;
-pub(crate) mod forward;
-pub(crate) mod mirror;
-pub(crate) mod private_connections;
-pub(crate) mod stream_tunnel;
+mod abandoned;
+pub(super) mod forward;
+pub(super) mod mirror;
+pub(super) mod private_connections;
+mod stream_tunnel;
 pub(crate) mod upgrade;
 pub(crate) mod waiting;
 pub(crate) mod write_batching;

@@ -1,5 +1,5 @@
 //! Refuses traffic for reasons that no route states: bans, a lack of memory, and loops.
 
 pub(crate) mod bans;
-pub(crate) mod memory;
+pub(super) mod memory;
 pub(crate) mod stream_loops;

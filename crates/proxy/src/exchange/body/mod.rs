@@ -1,9 +1,9 @@
 //! Request and response bodies on their way through the pipeline.
 
-pub(crate) mod cache_fill;
-pub(crate) mod decoding;
-pub(crate) mod filter;
-pub(crate) mod grpc_web;
-pub(crate) mod reader;
+pub(super) mod cache_fill;
+pub(super) mod decoding;
+pub(super) mod filter;
+pub(super) mod grpc_web;
+pub(super) mod reader;
 pub(crate) mod response;
-pub(crate) mod upload;
+pub(super) mod upload;

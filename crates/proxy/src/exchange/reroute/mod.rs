@@ -1,6 +1,6 @@
 //! Lets another route handle or protect a request, without the client noticing.
 
-pub(crate) mod accel_redirect;
-pub(crate) mod client_target;
-pub(crate) mod internal_redirect;
-pub(crate) mod resource_protection;
+mod accel_redirect;
+pub(super) mod client_target;
+pub(super) mod internal_redirect;
+pub(super) mod resource_protection;

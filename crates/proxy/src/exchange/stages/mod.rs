@@ -2,7 +2,7 @@
 
 pub(super) mod affinity;
 pub(super) mod authentication;
-pub(crate) mod buffer;
+pub(super) mod buffer;
 pub(super) mod cache;
 pub(super) mod compression;
 pub(super) mod error_service;

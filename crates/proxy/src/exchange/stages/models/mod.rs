@@ -4,7 +4,7 @@ mod admission;
 pub(crate) mod background;
 pub(in crate::exchange) mod background_slots;
 mod body;
-pub(crate) mod dispatch;
+pub(in crate::exchange) mod dispatch;
 mod id_replacement;
 mod pending;
 pub(crate) mod response_ids;
