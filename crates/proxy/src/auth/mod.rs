@@ -3,7 +3,7 @@
 pub(crate) mod credential;
 mod credential_cache;
 pub(crate) mod jwt;
-pub(crate) mod oidc;
+pub mod oidc;
 pub(crate) mod passwords;
 pub(crate) mod recovery;
 mod unverified_claims;

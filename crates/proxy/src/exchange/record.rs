@@ -5,14 +5,14 @@
 //! only if the request is logged or traced.
 
 pub(crate) mod early_rejection;
-pub(crate) mod logged_headers;
-pub(crate) mod model_call;
-pub(crate) mod provenance;
-pub(crate) mod redirect_loops;
-pub(crate) mod request_summary;
-pub(crate) mod settlement;
+mod logged_headers;
+pub(super) mod model_call;
+pub(super) mod provenance;
+pub(super) mod redirect_loops;
+pub(super) mod request_summary;
+mod settlement;
 pub(crate) mod stream;
-pub(crate) mod trace;
+pub(super) mod trace;
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -44,12 +44,11 @@ use gogate_telemetry::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
 
 use self::{
-    logged_headers,
     model_call::ModelCall,
     provenance::Responder,
     request_summary::{RequestSummary, Target},
     settlement::{OpenRequest, Settlement},
-    trace::{self, PolicySpan, Trace},
+    trace::{PolicySpan, Trace},
 };
 use crate::{
     exchange::client::Client,
