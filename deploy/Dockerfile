@@ -21,6 +21,7 @@ COPY cluster/Cargo.toml cluster/
 COPY crates/admin/Cargo.toml crates/admin/
 COPY crates/allocator/Cargo.toml crates/allocator/
 COPY crates/api/Cargo.toml crates/api/
+COPY crates/backoff/Cargo.toml crates/backoff/
 COPY crates/config/Cargo.toml crates/config/
 COPY crates/consumers/Cargo.toml crates/consumers/
 COPY crates/control/Cargo.toml crates/control/

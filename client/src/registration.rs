@@ -9,6 +9,7 @@
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
+use gogate_backoff::Backoff;
 use http::Method;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::json;
@@ -19,8 +20,11 @@ use tokio::{
 
 use super::{Call, Client, Error, instance_path};
 
-/// Initial delay between registration attempts. The delay doubles after each failure, up to three times.
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The delays between registration attempts.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
+
+/// Minimum timeout of a call to a node, which applies if the TTL is very short.
+const CALL_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// Delay from registration to the first heartbeat. When two services register the same address, gateways stop
 /// routing to the older instance until its next heartbeat. A short delay limits that gap.
@@ -220,7 +224,7 @@ impl HeartbeatTask {
         let period = if instance.ttl.is_zero() { Duration::MAX } else { instance.ttl / 3 };
         // Time out early enough to try a second node within one heartbeat interval, so that a hung node
         // cannot make the instance expire.
-        let timeout = period.mul_f64(0.75).min(client.response_timeout).max(RETRY_DELAY);
+        let timeout = period.mul_f64(0.75).min(client.response_timeout).max(CALL_TIMEOUT_MIN);
         Self {
             client: client.with_timeout(timeout),
             period,
@@ -285,7 +289,7 @@ impl HeartbeatTask {
             Ok(_) => self.period.min(FIRST_HEARTBEAT_DELAY),
             Err(error) => {
                 self.publish_status(Err(error));
-                let pause = RETRY_DELAY * 2u32.pow(self.failures.min(3));
+                let pause = RETRY_BACKOFF.delay(self.failures);
                 self.failures += 1;
                 pause
             }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use gogate_backoff::Backoff;
 use http::StatusCode;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -19,9 +20,8 @@ use super::{Call, Client, Error, Instance, RESPONSE_BYTES_MAX, Reply, connection
 /// Idle timeout of the event stream. It exceeds the interval between a node's keep-alive comments.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Initial and maximum backoff after all nodes have failed to accept the subscription.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The backoff after all nodes have failed to accept the subscription.
+const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// A change in the cluster, with the cluster index at which it happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -181,14 +181,14 @@ impl Watch {
     }
 
     async fn reconnect(&mut self) -> Result<EventStream, Error> {
-        let mut pause = BACKOFF_MIN;
+        let mut pause = RECONNECT_BACKOFF.delay(0);
         loop {
             match self.connect_to_any_node().await {
                 Err(Error::Unreachable(_)) => {}
                 done => return done,
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_MAX);
+            pause = RECONNECT_BACKOFF.delay_after(pause);
         }
     }
 

@@ -19,6 +19,7 @@ use std::{
 };
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use gogate_backoff::Backoff;
 use gogate_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -371,8 +372,8 @@ impl<M: StateMachine> Election<M> {
     async fn campaign(&self, roles: &mut RaftStateWatcher, failed_campaigns: u32) {
         tracing::info!(term = roles.term() + 1, "no heartbeat from a leader: starting an election");
         let started = Instant::now();
-        let deadline =
-            started + self.group.latency().extend_timeout(self.timers.election_min * (1 << failed_campaigns));
+        let campaign_timeout = Backoff::unbounded(self.timers.election_min).delay(failed_campaigns);
+        let deadline = started + self.group.latency().extend_timeout(campaign_timeout);
         self.precedence.lock().values_mut().for_each(|until| *until = deadline);
         self.group.core.start_election().await;
         let decided = async {

@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use gogate_backoff::Backoff;
 use gogate_consumers::{Ledger, RestoreItem, internal::TargetUsage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -271,7 +272,7 @@ async fn commit_restore_steps<P: Future<Output = Result<Outcome, ProposeError>>>
                 });
             }
             if begun.elapsed() >= attempt_timeout {
-                attempt_timeout *= 2;
+                attempt_timeout = Backoff::unbounded(RESTORE_CHUNK_TIMEOUT).delay_after(attempt_timeout);
             }
             // Retrying is safe, because restore steps are idempotent.
             tokio::time::sleep(RESTORE_RETRY_PAUSE).await;

@@ -158,6 +158,6 @@ impl<M: StateMachine> NetBackoff<TypeConfig> for PeerNetwork<M> {
             true => LEARNER_BACKOFF_MAX,
             false => RETRY_PAUSE,
         };
-        Some(Backoff::new(std::iter::successors(Some(RETRY_PAUSE), move |pause| Some(max.min(*pause * 2)))))
+        Some(Backoff::new(gogate_backoff::Backoff::new(RETRY_PAUSE, max).delays()))
     }
 }

@@ -5,8 +5,9 @@
 //! Renewal time and validity are evaluated by the CA's clock, so that a wrong local clock causes neither
 //! repeated orders nor an expiry.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use gogate_backoff::Backoff;
 use gogate_config::{
     certificates::ValidatedCertificate,
     document::{Acme, Challenge, Directory},
@@ -28,8 +29,10 @@ use super::{
 };
 use crate::secrets::SecretError;
 
-/// Maximum number of attempts to remove TXT records. Their interval doubles from two seconds, so they span
-/// about three days.
+/// The delays between attempts to remove TXT records.
+const CLEANUP_BACKOFF: Backoff = Backoff::unbounded(Duration::from_secs(2));
+
+/// Maximum number of attempts to remove TXT records. With [`CLEANUP_BACKOFF`], they span about three days.
 const CLEANUP_ATTEMPTS_MAX: u32 = 18;
 
 /// One attempt to obtain or renew a certificate.
@@ -358,8 +361,8 @@ impl Attempt {
 /// Removes the record's TXT records from DNS, and schedules a retry for those that remain.
 pub(super) async fn remove_txt_records(dns01: &Dns01, record: &mut Record, now: i64) {
     dns01.clean_up(&mut record.txt_records).await;
+    record.cleanup_at = now + CLEANUP_BACKOFF.delay(record.cleanup_failures).as_secs().cast_signed();
     record.cleanup_failures += 1;
-    record.cleanup_at = now + 2_i64.pow(record.cleanup_failures);
     if record.txt_records.is_empty() || record.cleanup_failures >= CLEANUP_ATTEMPTS_MAX {
         (record.txt_records, record.cleanup_failures, record.cleanup_at) = (Vec::new(), 0, 0);
     }

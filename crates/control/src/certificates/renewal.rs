@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use gogate_backoff::Backoff;
 use gogate_config::{
     certificates::ValidatedCertificate,
     document::{Acme, Directory},
@@ -29,7 +30,9 @@ const SHORT_LIFETIME_SECONDS: i64 = 10 * 24 * 3600;
 /// Seconds between requests for renewal information if the CA sends no `Retry-After`.
 const ARI_POLL_SECONDS_DEFAULT: i64 = 6 * 3600;
 const ARI_POLL_SECONDS_MIN: i64 = 5;
-/// Maximum backoff after temporary errors of renewal information (RFC 9773, section 4.3.3).
+/// The backoff after temporary errors of renewal information (RFC 9773, section 4.3.3).
+const ARI_BACKOFF: Backoff = Backoff::unbounded(Duration::from_secs(ARI_POLL_SECONDS_MIN.unsigned_abs()));
+/// Maximum delay after a temporary error of renewal information. It limits both [`ARI_BACKOFF`] and `Retry-After`.
 const ARI_BACKOFF_SECONDS_MAX: i64 = 3600;
 /// Timeout for fetching renewal information, which must not hold up a renewal.
 const ARI_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,8 +87,7 @@ pub(super) async fn seconds_until_next_check(
         let fetched = tokio::time::timeout(ARI_TIMEOUT, advice.fetch(environment, &issuer, current)).await;
         match fetched.unwrap_or_else(|elapsed| Err(OrderFailure::no_response(elapsed))) {
             Err(failure) if !failure.is_permanent() => {
-                let backoff =
-                    ARI_POLL_SECONDS_MIN.saturating_mul(2_i64.saturating_pow(record.advice_failures));
+                let backoff = ARI_BACKOFF.delay(record.advice_failures).as_secs().cast_signed();
                 advice.refetch_after =
                     backoff.max(failure.retry_after.unwrap_or(0)).min(ARI_BACKOFF_SECONDS_MAX);
                 record.advice_failures = record.advice_failures.saturating_add(1);

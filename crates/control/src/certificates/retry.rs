@@ -4,6 +4,9 @@
 //! per week for the same names. They shrink as the current certificate approaches its expiry. All times are
 //! in seconds.
 
+use std::time::Duration;
+
+use gogate_backoff::Backoff;
 use gogate_config::{certificates::ValidatedCertificate, document::Directory, sha256};
 
 use super::{
@@ -14,8 +17,8 @@ use super::{
 const HOUR: i64 = 3600;
 /// Backoff after each consecutive refusal.
 const REFUSAL_BACKOFF: [i64; 8] = [5, 30, 180, 900, HOUR, 2 * HOUR, 4 * HOUR, 6 * HOUR];
-/// Maximum backoff after temporary failures. This backoff doubles from one second.
-const TRANSIENT_BACKOFF_MAX: i64 = 600;
+/// Backoff after temporary failures.
+const TRANSIENT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(600));
 /// Delay after a rate limit error without `Retry-After`.
 const RATE_LIMIT_WAIT_DEFAULT: i64 = HOUR;
 const FAILED_ORDERS_PER_HOUR_MAX: usize = 5;
@@ -118,7 +121,7 @@ impl RetryPolicy<'_> {
             record.refusals = record.refusals.saturating_add(1);
             refusal_backoff(record.refusals)
         } else {
-            2_i64.saturating_pow(record.failures - 1).min(TRANSIENT_BACKOFF_MAX)
+            TRANSIENT_BACKOFF.delay(record.failures - 1).as_secs().cast_signed()
         };
         // Add jitter, so that certificates that failed together are not retried together.
         let jitter = backoff / 10 * i64::from(sha256(self.name)[0]) / i64::from(u8::MAX);

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::select_all;
+use gogate_backoff::Backoff;
 use gogate_site::manifest::Content;
 use tokio::{
     task::JoinHandle,
@@ -13,8 +14,7 @@ use tracing::warn;
 
 use super::{node::Sites, peers::FetchFailure};
 
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 /// Maximum number of sites whose current or announced versions are fetched concurrently.
 const URGENT_FETCHES_MAX: usize = 4;
@@ -50,7 +50,8 @@ pub(super) struct Fetcher {
 /// The consecutive failures to fetch one version.
 struct Failures {
     retry_at: Instant,
-    next_delay: Duration,
+    /// The delay after the last failure, or zero if the backoff has been reset.
+    last_delay: Duration,
     /// The time since which no node has had the version.
     absent_since: Option<Instant>,
     is_lost: bool,
@@ -77,7 +78,7 @@ impl Fetcher {
     /// Lets the next call of [`Self::schedule`] repeat all failed fetches.
     pub(super) fn reset_delays(&mut self) {
         for failures in self.failures.values_mut() {
-            (failures.retry_at, failures.next_delay) = (Instant::now(), RETRY_DELAY_MIN);
+            (failures.retry_at, failures.last_delay) = (Instant::now(), Duration::ZERO);
         }
     }
 
@@ -143,13 +144,14 @@ impl Fetcher {
     fn record_failure(&mut self, version: &WantedVersion, failure: &FetchFailure) {
         warn!(site = %version.site, error = %failure.error, "cannot fetch a version of a published site; retrying");
         let (now, previous) = (Instant::now(), self.failures.get(&version.manifest));
-        let delay = previous.map_or(RETRY_DELAY_MIN, |previous| previous.next_delay);
+        let delay =
+            RETRY_BACKOFF.delay_after(previous.map_or(Duration::ZERO, |previous| previous.last_delay));
         let absent_since = failure
             .is_absent_everywhere
             .then(|| previous.and_then(|previous| previous.absent_since).unwrap_or(now));
         let failures = Failures {
             retry_at: now + delay,
-            next_delay: RETRY_DELAY_MAX.min(delay * 2),
+            last_delay: delay,
             absent_since,
             is_lost: absent_since.is_some_and(|since| now - since >= LOST_AFTER),
         };

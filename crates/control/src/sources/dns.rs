@@ -22,6 +22,7 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
+use gogate_backoff::Backoff;
 use gogate_config::{document::DnsName, node::NodeConfig};
 use gogate_proxy::{Names, ResolvedAddress};
 use parking_lot::Mutex;
@@ -360,8 +361,8 @@ impl Lookups {
             }
             // Lengthen the retry delay with the number of failing names, so that their lookups use at most
             // half of `CONCURRENT_LOOKUPS_MAX`.
-            let pause = LOOKUP_TIMEOUT * self.failing / (CONCURRENT_LOOKUPS_MAX as u32 / 2);
-            let pause = pause.min(LOOKUP_INTERVAL_MIN * 2_u32.saturating_pow(cached.failures));
+            let pause_max = LOOKUP_TIMEOUT * self.failing / (CONCURRENT_LOOKUPS_MAX as u32 / 2);
+            let pause = Backoff::new(LOOKUP_INTERVAL_MIN, pause_max).delay(cached.failures);
             cached.failures = cached.failures.saturating_add(1);
             pause.clamp(LOOKUP_INTERVAL_MIN, ttl.max(LOOKUP_INTERVAL_MIN))
         } else {

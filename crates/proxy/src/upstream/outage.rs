@@ -3,15 +3,19 @@
 //! An endpoint with an outage is avoided while others are available. It receives one trial request from time to time, on
 //! whichever worker, and the outage ends when a request succeeds.
 
-use std::sync::atomic::{
-    AtomicU32, AtomicU64,
-    Ordering::{AcqRel, Acquire, Relaxed},
+use std::{
+    sync::atomic::{
+        AtomicU32, AtomicU64,
+        Ordering::{AcqRel, Acquire, Relaxed},
+    },
+    time::Duration,
 };
 
+use gogate_backoff::Backoff;
 use serde::{Deserialize, Serialize};
 
-/// The time before the first trial request. It doubles with each trial, up to [`TRIAL_PAUSE_DOUBLINGS_MAX`] times.
-const TRIAL_PAUSE_MS: u64 = 1_000;
+/// The pause before a trial request. It doubles with each trial, up to [`TRIAL_PAUSE_DOUBLINGS_MAX`] times.
+const TRIAL_BACKOFF: Backoff = Backoff::unbounded(Duration::from_secs(1));
 const TRIAL_PAUSE_DOUBLINGS_MAX: u64 = 3;
 
 /// An outage ends if a trial has been due for this long. Otherwise, an idle service would raise alerts long after its recovery.
@@ -55,7 +59,8 @@ impl CurrentOutage {
 
     fn with_pause(kind: Outage, doublings: u64, now_ms: u64) -> Self {
         let doublings = doublings.min(TRIAL_PAUSE_DOUBLINGS_MAX);
-        Self { kind, doublings, next_trial_ms: now_ms + (TRIAL_PAUSE_MS << doublings) }
+        let pause = TRIAL_BACKOFF.delay(doublings as u32);
+        Self { kind, doublings, next_trial_ms: now_ms + pause.as_millis() as u64 }
     }
 
     fn to_bits(self) -> u64 {

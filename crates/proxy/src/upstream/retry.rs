@@ -7,6 +7,7 @@
 
 use std::time::{Duration, Instant};
 
+use gogate_backoff::Backoff;
 use gogate_config::document::{Retries, RetryOn};
 use http::StatusCode;
 
@@ -83,11 +84,10 @@ pub(crate) fn may_fail_over(failovers: u32, was_down: bool) -> bool {
 }
 
 /// Returns the delay before retry number `retry`, counted from 0. This is exponential back-off with full
-/// jitter (Brooker, AWS Architecture Blog, 2015); `random` must be uniformly distributed.
+/// jitter; `random` must be uniformly distributed.
 pub(crate) fn backoff_delay(retries: &Retries, retry: u32, random: u64) -> Duration {
-    let times = 1_u32.checked_shl(retry).unwrap_or(BACKOFF_MULTIPLIER_MAX).min(BACKOFF_MULTIPLIER_MAX);
-    let longest_us = u64::try_from((retries.backoff * times).as_micros()).unwrap_or(u64::MAX);
-    Duration::from_micros(((u128::from(random) * u128::from(longest_us)) >> 64) as u64)
+    Backoff::new(retries.backoff, retries.backoff * BACKOFF_MULTIPLIER_MAX)
+        .delay_with_full_jitter(retry, random)
 }
 
 impl Budget {

@@ -4,6 +4,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use gogate_backoff::Backoff;
 use gogate_config::document::DnsProvider;
 use gogate_tls::http_client::{
     UrlClient, fetch,
@@ -24,10 +25,9 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const ACCOUNTS_MAX: usize = 32;
 /// Route 53 allows an account five requests a second, and Cloudflare 1,200 in five minutes.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
-/// The first pause after a throttled request without `Retry-After`. It doubles with each repetition.
-const BACKOFF_MIN: Duration = Duration::from_millis(500);
-const BACKOFF_MAX: Duration = Duration::from_secs(16);
-const TRIES_MAX: usize = 8;
+/// The pauses after a throttled request without `Retry-After`.
+const THROTTLING_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(16));
+const TRIES_MAX: u32 = 8;
 /// A request fails instead of waiting for a longer pause, so that the operator sees the reason.
 const PAUSE_WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -93,8 +93,7 @@ impl<'a> ProviderApi<'a> {
         is_throttled: fn(&Response<Bytes>) -> bool,
     ) -> Result<Response<Bytes>, String> {
         let failed = |reason: String| format!("cannot reach the DNS provider at {}: {reason}", self.endpoint);
-        let mut backoff = BACKOFF_MIN;
-        for _ in 0..TRIES_MAX {
+        for retry in 0..TRIES_MAX {
             self.account.acquire_request_slot().await.map_err(failed)?;
             let request = build().map_err(|error| failed(error.to_string()))?;
             let response = timeout(REQUEST_TIMEOUT, fetch(&self.client, request, RESPONSE_BYTES_MAX)).await;
@@ -104,9 +103,8 @@ impl<'a> ProviderApi<'a> {
                 return Ok(response);
             }
             // Jitter keeps the pause out of step with other programs that use the account.
-            let jittered = backoff.mul_f64(rand::random_range(0.5..1.0));
+            let jittered = THROTTLING_BACKOFF.delay_with_equal_jitter(retry, rand::random());
             self.account.pause.extend(requested_delay(&response).unwrap_or(jittered));
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
         Err(format!(
             "the DNS provider at {} has throttled a request {TRIES_MAX} times: check which other programs use the account's rate limit",

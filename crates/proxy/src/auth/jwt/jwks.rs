@@ -22,6 +22,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use gogate_backoff::Backoff;
 use gogate_config::{document::HttpUrl, jose::Algorithm, sha256};
 use gogate_tls::{
     connector,
@@ -53,9 +54,8 @@ const MISSING_KEY_REFETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of remembered key ids that were missing from the JWKS. A forgotten id can trigger a fetch
 /// like a new id.
 const UNKNOWN_KEYS_MAX: usize = 256;
-/// The initial backoff after a failed fetch, which doubles with each failure.
-const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The backoff after a failed fetch.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 #[derive(Debug)]
 pub(super) struct Jwks {
@@ -189,10 +189,9 @@ impl Jwks {
                 tracing::warn!(%host, %reason, known, "cannot fetch the JWKS; cached keys stay in use");
                 // Name only the host, because the URL's query may contain a secret.
                 self.status.record_failure(&format!("cannot fetch the JWKS of {host}: {reason}"));
-                let pause = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(RETRY_BACKOFF_MAX);
                 // Jitter keeps the nodes from retrying at the same moment.
-                Err(self.throttling.remaining().unwrap_or_default()
-                    + pause.mul_f64(rand::random_range(0.5..1.0)))
+                let pause = RETRY_BACKOFF.delay_with_equal_jitter(failures, rand::random());
+                Err(self.throttling.remaining().unwrap_or_default() + pause)
             }
         }
     }

@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_backoff::Backoff;
 use gogate_config::document::Retries;
 use gogate_http::{
     framing::proxy_protocol,
@@ -55,9 +56,8 @@ const STALE_CONNECTION_RETRY_LABEL: &str = "stale";
 
 const GRPC_OVER_HTTP1_MESSAGE: &str = "the endpoint ended a gRPC call over HTTP/1.1: if it speaks HTTP/2, write `protocol: h2c` for its service";
 
-/// The initial and maximum backoff after an endpoint has refused an HTTP/2 stream.
-const REFUSED_STREAM_BACKOFF_MIN: Duration = Duration::from_millis(5);
-const REFUSED_STREAM_BACKOFF_MAX: Duration = Duration::from_millis(100);
+/// The backoff after an endpoint has refused an HTTP/2 stream.
+const REFUSED_STREAM_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
 
 /// An endpoint is not blamed for closing a connection on which the client has paused its body for this long.
 const STALLED_UPLOAD_TIME: Duration = Duration::from_secs(1);
@@ -623,7 +623,7 @@ impl<'a> RetryState<'a> {
 
     /// Returns the current backoff and doubles it for the next refusal.
     fn next_refused_stream_backoff(&mut self) -> Duration {
-        let next = (self.refused_backoff * 2).clamp(REFUSED_STREAM_BACKOFF_MIN, REFUSED_STREAM_BACKOFF_MAX);
+        let next = REFUSED_STREAM_BACKOFF.delay_after(self.refused_backoff);
         std::mem::replace(&mut self.refused_backoff, next)
     }
 

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_backoff::Backoff;
 use gogate_consumers::{
     PartitionRule, PeriodUnit, TokenEstimate, TokenLimits, TokenReservation, UsageTarget,
 };
@@ -175,7 +176,8 @@ impl Follower {
                 return None;
             }
             let is_waiting = age >= LONG_WAIT && self.call.tally().status == ResponseStatus::Queued;
-            interval = (interval * 2).min(if is_waiting { QUEUED_INTERVAL_MAX } else { INTERVAL_MAX });
+            let interval_max = if is_waiting { QUEUED_INTERVAL_MAX } else { INTERVAL_MAX };
+            interval = Backoff::new(INTERVAL_MIN, interval_max).delay_after(interval);
         }
     }
 
