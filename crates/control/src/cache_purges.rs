@@ -11,6 +11,10 @@ use gogate_cluster::{
 };
 use gogate_proxy::{Proxy, Purge};
 
+use crate::records::RecordTable;
+
+const PURGES: RecordTable<Purge> = RecordTable::new(Table::CachePurges);
+
 const ENFORCEMENT_TOPIC: &str = "cache purges";
 /// This many purges of the maximum size fit into their table.
 const RETAINED_PURGES_MAX: usize = 512;
@@ -30,8 +34,7 @@ pub async fn purge_all_nodes(
     timeout: Duration,
 ) -> Result<Vec<String>, RecordError> {
     let mut writes = cluster.read(|state| remove_oldest_purges(state.records()));
-    let value = serde_json::to_vec(purge).expect("a purge contains only a string");
-    writes.push(RecordWrite::put(Table::CachePurges, format!("{:032x}", rand::random::<u128>()), value));
+    writes.push(PURGES.put(format!("{:032x}", rand::random::<u128>()), purge));
     let revision = cluster.write_records(writes, timeout).await?;
     Ok(cluster.wait_until_enforced(ENFORCEMENT_TOPIC, revision).await)
 }
@@ -40,7 +43,7 @@ fn remove_oldest_purges(records: &Records) -> Vec<RecordWrite> {
     let mut purges: Vec<_> = records.iter(Table::CachePurges).collect();
     purges.sort_unstable_by_key(|(_, record)| record.revision);
     purges.truncate((purges.len() + 1).saturating_sub(RETAINED_PURGES_MAX));
-    purges.into_iter().map(|(key, _)| RecordWrite::remove(Table::CachePurges, Arc::clone(key))).collect()
+    purges.into_iter().map(|(key, _)| PURGES.remove(Arc::clone(key))).collect()
 }
 
 /// Applies the cluster's purges to this node's cache for as long as the node runs.
@@ -76,7 +79,25 @@ impl PurgeCursor {
         *self = Self { table_revision, last_key: newest.map(|(key, _)| Arc::clone(key)) };
         let Some(applied) = applied else { return vec![Purge::Everything] };
         let new = records.iter(Table::CachePurges).filter(|(_, record)| record.revision > applied);
-        // A later release may add a kind of purge. Removing too much is safe.
-        new.map(|(_, record)| serde_json::from_slice(&record.value).unwrap_or(Purge::Everything)).collect()
+        // An unreadable purge, such as a kind that a later release adds, could select any response.
+        new.map(|(key, record)| PURGES.decode(key, record).map_or(Purge::Everything, |purge| purge.value))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::records::state_with;
+
+    #[test]
+    fn an_unreadable_purge_empties_the_cache_once() {
+        let state = state_with([
+            RecordWrite::put(Table::CachePurges, "1", r#"{"tag":"news"}"#),
+            RecordWrite::put(Table::CachePurges, "2", r#"{"future_kind":"news"}"#),
+        ]);
+        let mut cursor = PurgeCursor::default();
+        assert_eq!(cursor.advance(state.records()), [Purge::Tag("news".into()), Purge::Everything]);
+        assert!(cursor.advance(state.records()).is_empty());
     }
 }

@@ -39,6 +39,7 @@ pub mod named_parts;
 pub mod observation;
 pub mod publish;
 pub mod published;
+pub mod records;
 pub mod refusals;
 pub mod resolver;
 pub mod rollouts;

@@ -13,6 +13,7 @@ mod store;
 pub mod stored;
 pub mod tickets;
 
+pub(crate) use self::store::{decode_secret, unreadable_secret};
 pub use self::{
     keeper::keep,
     key_files::{KeyFiles, KeySource},

@@ -30,7 +30,7 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the memory of all instances, consumers and sites, without metadata.
 #[must_use]
 pub fn estimate(state: &State) -> usize {
-    let sites: usize = SiteRecord::read_all(state).values().map(for_current_version).sum();
+    let sites: usize = SiteRecord::read_all(state).readable.values().map(for_current_version).sum();
     sites + (state.registry().len() + state.consumers().catalog().directory.count()) * BYTES_PER_RECORD
 }
 

@@ -13,6 +13,7 @@ use gogate_config::{
 };
 use gogate_control::{
     document_memory,
+    records::Unreadable,
     sites::{
         record::{Publication, SiteRecord},
         switch::SwitchOutcome,
@@ -45,7 +46,7 @@ const SITES_MAX: usize = 256;
 /// `GET /v1/sites`
 pub(crate) async fn list(call: Invocation<'_>, with_progress: bool) -> Result<Vec<api::Site>, ApiError> {
     call.ensure_consistent().await?;
-    let records = call.context.cluster.read(SiteRecord::read_all);
+    let records = call.context.cluster.read(SiteRecord::read_all).readable;
     let sites = records.into_iter().map(|(name, record)| async move {
         let copies = match record.announced_manifest(wall_clock_ms()).filter(|_| with_progress) {
             Some(manifest) => call.context.sites.copies_in_progress(manifest).await,
@@ -159,7 +160,10 @@ pub(crate) async fn roll_back(
 
 /// `DELETE /v1/sites/{name}`. Returns the names of the nodes that did not confirm the change.
 pub(crate) async fn delete(call: Invocation<'_>, name: &str) -> Result<Vec<String>, ApiError> {
-    let record = writable_record(call, name).await?.ok_or_else(|| not_found(name))?;
+    let record = read_record(call, name)
+        .await?
+        .unwrap_or_else(|unreadable| Some(SiteRecord::for_removal(&unreadable)));
+    let record = record.ok_or_else(|| not_found(name))?;
     if let Some((route, _)) = routes_serving(call, name).await?.first() {
         return Err(ApiError::Refused(format!(
             "route `{route}` serves the site `{name}`: remove the route first; nothing was changed"
@@ -172,6 +176,10 @@ fn not_found(name: &str) -> ApiError {
     ApiError::NotFound(format!("there is no site `{name}`: `gogate site list` shows the sites"))
 }
 
+fn unreadable_site_error(record: &Unreadable) -> ApiError {
+    ApiError::Refused(format!("{record}: upgrade this node, or delete the site"))
+}
+
 fn validate_name(kind: &str, name: &str) -> Result<(), ApiError> {
     check_name(name).map_err(|rule| {
         ApiError::Malformed(format!("`{}` cannot be the name of a {kind}: {rule}", shown(name)))
@@ -180,11 +188,22 @@ fn validate_name(kind: &str, name: &str) -> Result<(), ApiError> {
 
 /// Reads the record of a site, if it exists, and checks that the caller may change it.
 async fn writable_record(call: Invocation<'_>, name: &str) -> Result<Option<SiteRecord>, ApiError> {
+    read_record(call, name).await?.map_err(|unreadable| unreadable_site_error(&unreadable))
+}
+
+/// Like [`writable_record`], but also returns an unreadable record. A team's token may not change such a site, because its part is
+/// unknown.
+async fn read_record(
+    call: Invocation<'_>,
+    name: &str,
+) -> Result<Result<Option<SiteRecord>, Unreadable>, ApiError> {
     validate_name("site", name)?;
     call.context.cluster.linearizable(time_left(call.deadline)).await?;
     let record = call.context.cluster.read(|state| SiteRecord::read(state, name));
-    if let Some(record) = &record {
-        call.caller.check_may_change_part(Some(&record.part))?;
+    match &record {
+        Ok(None) => {}
+        Ok(Some(record)) => call.caller.check_may_change_part(Some(&record.part))?,
+        Err(_) => call.caller.check_may_change_part(None)?,
     }
     Ok(record)
 }

@@ -19,13 +19,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    environment::to_json,
     failure::{FailureKind, OrderFailure},
     protocol::{
         account_key::{AccountKey, base64url},
         client::{Account, Client},
         messages::{AccountObject, Status},
     },
+};
+use crate::{
+    records::{RecordValue, Stored, Unreadable},
+    secrets::{decode_secret, unreadable_secret},
 };
 
 /// Prefix of the secrets that hold accounts.
@@ -76,12 +79,11 @@ impl Accounts {
     ) -> Result<Account, OrderFailure> {
         let lock = self.account_lock(&slot.name);
         let _guard = lock.lock().await;
-        let (revision, record) = slot.read();
-        let is_usable =
-            |account: &Account| rejected.is_none_or(|rejected| rejected.key.jwk() != account.key.jwk());
-        match record.and_then(|record| record.account()).filter(is_usable) {
-            Some(account) => Ok(account),
-            None => slot.create(revision).await,
+        let Some(Stored { revision, value: record }) = slot.read()? else { return slot.create(0).await };
+        let account = record.account().ok_or_else(|| unreadable_secret(&slot.name, revision))?;
+        match rejected.is_some_and(|rejected| rejected.key.jwk() == account.key.jwk()) {
+            true => slot.create(revision).await,
+            false => Ok(account),
         }
     }
 
@@ -125,22 +127,23 @@ impl<'a> AccountSlot<'a> {
 
     /// Returns whether `account` has itself just replaced a rejected account.
     pub(super) fn is_recent_replacement(&self, account: &Account) -> bool {
+        let record = self.read().ok().flatten().map(|stored| stored.value);
         let replaced_at =
-            self.read().1.filter(|record| record.id == account.url).and_then(|record| record.replaced_at);
+            record.filter(|record| record.id == account.url).and_then(|record| record.replaced_at);
         replaced_at
             .is_some_and(|at| (self.client.environment.now() - at).abs() < REPLACEMENT_INTERVAL_SECONDS)
     }
 
-    /// Replaces the stored account with the account that the CA has for `key`.
+    /// Replaces the stored account, even if it is unreadable, with the account that the CA has for `key`.
     pub(super) async fn adopt(&self, key: &AccountKey) -> Result<AccountRecord, OrderFailure> {
         let record = self.record(self.look_up(key).await?, key)?;
-        self.client.environment.write(&self.name, &to_json(&record), self.read().0).await?;
+        let (revision, _) = self.client.environment.read(&self.name).unwrap_or_default();
+        self.client.environment.write(&self.name, &record.encode(), revision).await?;
         Ok(record)
     }
 
-    fn read(&self) -> (u64, Option<AccountRecord>) {
-        let (revision, bytes) = self.client.environment.read(&self.name).unwrap_or_default();
-        (revision, serde_json::from_slice(&bytes).ok())
+    fn read(&self) -> Result<Option<Stored<AccountRecord>>, Unreadable> {
+        decode_secret(&self.name, self.client.environment.read(&self.name))
     }
 
     fn record(&self, id: String, key: &AccountKey) -> Result<AccountRecord, OrderFailure> {
@@ -167,7 +170,7 @@ impl<'a> AccountSlot<'a> {
         };
         let replaced_at = (revision > 0).then(|| environment.now());
         let record = AccountRecord { replaced_at, ..self.record(account.url.clone(), &account.key)? };
-        environment.write(&self.name, &to_json(&record), revision).await?;
+        environment.write(&self.name, &record.encode(), revision).await?;
         // A leftover key is harmless, because the next registration checks it with the CA.
         let _ = environment.remove(&key_name, key_revision).await;
         tracing::info!(directory = self.client.url, account = account.url, "ACME account created");

@@ -21,8 +21,8 @@ pub fn list_accounts(secrets: &Secrets) -> Vec<AcmeAccount> {
     let names = secrets.names(ACCOUNT_PREFIX);
     names
         .iter()
-        .filter_map(|(name, _)| serde_json::from_slice(&secrets.get(name)?.1).ok())
-        .map(describe)
+        .filter_map(|(name, _)| secrets.read::<AccountRecord>(name).ok().flatten())
+        .map(|stored| describe(stored.value))
         .collect()
 }
 

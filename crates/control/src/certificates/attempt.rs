@@ -86,12 +86,9 @@ impl Attempt {
     /// # Errors
     /// Fails only if the certificate's record cannot be read or saved.
     pub async fn run(&self) -> Result<AttemptOutcome, String> {
-        let mut stored = self.read_record(&self.name).ok_or("the certificate's record cannot be read")?;
+        let mut stored =
+            StoredRecord::read_from(&*self.environment, &self.name).map_err(|error| error.to_string())?;
         self.advance(&mut stored).await.map_err(|failure| failure.reason)
-    }
-
-    fn read_record(&self, certificate: &str) -> Option<StoredRecord> {
-        StoredRecord::read_with(certificate, |name| self.environment.read(name))
     }
 
     async fn advance(&self, stored: &mut StoredRecord) -> Result<AttemptOutcome, OrderFailure> {
@@ -228,7 +225,10 @@ impl Attempt {
                 && (!successor.is_valid_at(now) || old.covered_names().any(|name| !successor.covers(&name)))
         };
         if old.parse().is_some_and(is_useful)
-            && let Some(mut retained) = self.read_record(&format!("replaced/{:.32}", sha256_hex(&old.chain)))
+            && let Ok(mut retained) = StoredRecord::read_from(
+                &*self.environment,
+                &format!("replaced/{:.32}", sha256_hex(&old.chain)),
+            )
         {
             retained.record.issued = Some(old);
             retained.save(&*self.environment).await?;

@@ -33,8 +33,3 @@ pub trait Environment: Send + Sync {
     /// that still lag.
     fn nodes_behind<'a>(&'a self, certificate: &'a str, revision: u64) -> BoxFuture<'a, Vec<String>>;
 }
-
-/// Serializes a stored value or the body of a request.
-pub(super) fn to_json(value: &impl serde::Serialize) -> Vec<u8> {
-    serde_json::to_vec(value).expect("JSON serialization cannot fail with string keys")
-}

@@ -7,7 +7,7 @@ use gogate_config::document::Challenge;
 use http::StatusCode;
 
 use super::protocol::messages::Problem;
-use crate::secrets::SecretError;
+use crate::{records::Unreadable, secrets::SecretError};
 
 /// Maximum size of an error, which must fit into the certificate's record. Let's Encrypt's link for unpausing
 /// an account can have several KiB.
@@ -152,6 +152,13 @@ pub(super) fn quote(problem: &Problem) -> String {
 impl From<SecretError> for OrderFailure {
     fn from(error: SecretError) -> Self {
         Self::new(FailureKind::NotSaved, error)
+    }
+}
+
+/// A node that cannot read an account or the internal CA cannot use that CA, but another node may be able to.
+impl From<Unreadable> for OrderFailure {
+    fn from(record: Unreadable) -> Self {
+        Self::new(FailureKind::Unavailable, record)
     }
 }
 

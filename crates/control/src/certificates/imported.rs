@@ -10,7 +10,10 @@ use gogate_telemetry::clock::wall_clock_s;
 use serde::{Deserialize, Serialize};
 
 use super::record::{RENEWAL_REQUEST_PREFIX, StoredRecord};
-use crate::secrets::{SecretError, Secrets};
+use crate::{
+    records::RecordValue,
+    secrets::{SecretError, Secrets},
+};
 
 /// Name prefix of the entries in the secret store that index imported certificates by domain. The entries
 /// have no value, and are named `imported/DOMAIN/RETAINED_UNTIL/FINGERPRINT`.
@@ -83,8 +86,7 @@ pub async fn import(
             "the cluster keeps 1000 imported certificates with 4000 domains, for 90 days: let it order this one",
         );
     }
-    let bytes = serde_json::to_vec(&ImportedCertificate { chain, key })
-        .expect("JSON serialization cannot fail with string keys");
+    let bytes = ImportedCertificate { chain, key }.encode();
     secrets.put(&content, &bytes, None).await.map_err(ImportError::Store)?;
     for domain in domains {
         let name = format!("{DOMAIN_INDEX_SECRET_PREFIX}{}/{end}", domain.to_ascii_lowercase());
@@ -112,7 +114,7 @@ fn replaceable_certificates(
     for (name, managed) in table.routing.certificates.managed() {
         let domains = &managed.acme.domains;
         if is_valid_for(certified, domains)
-            && let Some(StoredRecord { record, .. }) = StoredRecord::read(secrets, name)
+            && let Ok(StoredRecord { record, .. }) = StoredRecord::read(secrets, name)
             && !record
                 .issued
                 .as_ref()
@@ -138,12 +140,12 @@ pub(super) fn find_certificate_for_domains(
     let mut names: Vec<String> = names.map(|(name, _)| name).collect();
     names.sort_by_key(|name| retention_end_from_secret_name(name));
     let read = |name: &String| {
-        let (_, bytes) = secrets.get(&format!(
+        let secret = format!(
             "{CERTIFICATE_SECRET_PREFIX}{}/{}",
             retention_end_from_secret_name(name),
             name.rsplit('/').next()?
-        ))?;
-        serde_json::from_slice::<ImportedCertificate>(&bytes).ok()
+        );
+        Some(secrets.read::<ImportedCertificate>(&secret).ok().flatten()?.value)
     };
     names.iter().rev().filter_map(read).find(|one| pem_is_valid_for(&one.chain, &one.key, domains))
 }

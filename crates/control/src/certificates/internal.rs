@@ -11,12 +11,11 @@ use rcgen::{
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
-use super::{
-    environment::{Environment, to_json},
-    failure::OrderFailure,
-    keys,
+use super::{environment::Environment, failure::OrderFailure, keys};
+use crate::{
+    records::{RecordValue, Unreadable},
+    secrets::{SecretError, Secrets, decode_secret},
 };
-use crate::secrets::{SecretError, Secrets};
 
 /// The name of the secret that holds the root certificate and key.
 const CA_SECRET_NAME: &str = "authority";
@@ -36,9 +35,9 @@ struct Authority {
     key: String,
 }
 
-/// Returns the root certificate in PEM, or `None` if the CA has not been used yet.
+/// Returns the root certificate in PEM, or `None` if the CA has not been used yet or its record is unreadable.
 pub(super) fn root_certificate_pem(secrets: &Secrets) -> Option<String> {
-    serde_json::from_slice::<Authority>(&secrets.get(CA_SECRET_NAME)?.1).ok().map(|authority| authority.root)
+    Some(secrets.read::<Authority>(CA_SECRET_NAME).ok().flatten()?.value.root)
 }
 
 /// Issues a certificate for the configured domains, and returns it with its key in PEM.
@@ -76,21 +75,22 @@ fn set_name_and_validity(params: &mut CertificateParams, name: &str, life: Durat
 }
 
 impl Authority {
-    fn read(environment: &dyn Environment) -> Option<Self> {
-        serde_json::from_slice(&environment.read(CA_SECRET_NAME)?.1).ok()
+    fn read(environment: &dyn Environment) -> Result<Option<Self>, Unreadable> {
+        Ok(decode_secret::<Self>(CA_SECRET_NAME, environment.read(CA_SECRET_NAME))?
+            .map(|stored| stored.value))
     }
 
     async fn load_or_create(environment: &dyn Environment) -> Result<Self, OrderFailure> {
-        if let Some(authority) = Self::read(environment) {
+        if let Some(authority) = Self::read(environment)? {
             return Ok(authority);
         }
         let (name, key) = (format!("gogate internal CA {:08x}", rand::random::<u32>()), KeyPair::generate()?);
         let new = Self { root: root_params(&name).self_signed(&key)?.pem(), key: key.serialize_pem(), name };
-        match environment.write(CA_SECRET_NAME, &to_json(&new), 0).await {
+        match environment.write(CA_SECRET_NAME, &new.encode(), 0).await {
             Ok(_) => Ok(new),
             // Another task has stored a root certificate first, so use that root instead of the one generated
             // here.
-            Err(error @ SecretError::Conflict { .. }) => Self::read(environment).ok_or_else(|| error.into()),
+            Err(error @ SecretError::Conflict { .. }) => Self::read(environment)?.ok_or_else(|| error.into()),
             Err(error) => Err(error.into()),
         }
     }

@@ -26,10 +26,10 @@ pub(super) struct CachedRecord {
 }
 
 impl CachedRecord {
-    /// Reads the record again unless this copy has the stored `revision`. An unreadable record is ignored.
+    /// Reads the record again unless this copy has the stored `revision`. If the record is unreadable, this copy stays in use.
     pub(super) fn reload(self, secrets: &Secrets, name: &str, revision: u64) -> Self {
-        let stored = (revision != self.revision).then(|| StoredRecord::read(secrets, name)).flatten();
-        let Some(StoredRecord { revision, record, .. }) = stored else { return self };
+        let stored = (revision != self.revision).then(|| StoredRecord::read(secrets, name));
+        let Some(Ok(StoredRecord { revision, record, .. })) = stored else { return self };
         // Keep the cached certificate if restoring a backup has removed the stored one. The alternative is a
         // self-signed certificate.
         let changed = record.issued.as_ref().filter(|_| record.issued != self.record.issued);

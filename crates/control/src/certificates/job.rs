@@ -34,7 +34,7 @@ pub(super) async fn attempt(
         return sleep(RETRY_DELAY).await;
     }
     let name = attempt.name.clone();
-    let Some(mut stored) = StoredRecord::read(certificates.secrets(), &name) else {
+    let Ok(mut stored) = StoredRecord::read(certificates.secrets(), &name) else {
         return sleep(UNSAVED_RETRY_DELAY).await;
     };
     let is_requested = stored.record.is_requested
@@ -119,8 +119,8 @@ fn imported_certificate(
 /// Discards the order and removes the TXT records of a certificate, unless its record has changed since
 /// `revision`.
 pub(super) async fn clean_up(certificates: Certificates, dns01: Dns01, name: String, revision: u64) {
-    if let Some(mut stored) =
-        StoredRecord::read(certificates.secrets(), &name).filter(|stored| stored.revision == revision)
+    if let Ok(mut stored) = StoredRecord::read(certificates.secrets(), &name)
+        && stored.revision == revision
     {
         stored.record.order = None;
         remove_txt_records(&dns01, &mut stored.record, wall_clock_s()).await;

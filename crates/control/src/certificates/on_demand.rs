@@ -168,8 +168,7 @@ impl Admission {
         let _guard = self.approving.lock().await;
         loop {
             let stored = StoredRecord::read(self.certificates.secrets(), host);
-            let mut stored =
-                stored.ok_or_else(|| failed("this node cannot decrypt the host's record".into()))?;
+            let mut stored = stored.map_err(|unreadable| failed(unreadable.to_string()))?;
             if stored.record.approved_at.is_some() {
                 return Ok(());
             }

@@ -14,12 +14,11 @@ use gogate_config::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{
-    dns01::TxtRecord,
-    environment::{Environment, to_json},
-    keys,
+use super::{dns01::TxtRecord, environment::Environment, keys};
+use crate::{
+    records::{RecordValue, Stored, Unreadable},
+    secrets::{SecretError, Secrets, decode_secret},
 };
-use crate::secrets::{SecretError, Secrets};
 
 /// Prefix of the secrets that hold certificate records. The certificate's name follows.
 pub(super) const CERTIFICATE_RECORD_PREFIX: &str = "certificates/";
@@ -245,33 +244,28 @@ impl Order {
 }
 
 impl StoredRecord {
-    /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted
-    /// or parsed.
-    pub(super) fn read(secrets: &Secrets, certificate: &str) -> Option<Self> {
-        // A record that another node creates or deletes during the read must not look unreadable, so the record
-        // has to exist both before and after the read.
-        let exists = || secrets.revision(&format!("{CERTIFICATE_RECORD_PREFIX}{certificate}")).is_some();
-        let existed = exists();
-        let stored = Self::read_with(certificate, |name| secrets.get(name))?;
-        (stored.revision > 0 || !(existed && exists())).then_some(stored)
+    /// Reads a record from this node's replica. The record is empty if it has never been saved.
+    pub(super) fn read(secrets: &Secrets, certificate: &str) -> Result<Self, Unreadable> {
+        let name = format!("{CERTIFICATE_RECORD_PREFIX}{certificate}");
+        let stored = secrets.read(&name)?;
+        Ok(Self::new(name, stored))
     }
 
-    /// Reads a record with a function that returns a secret. Returns `None` if the record cannot be parsed.
-    pub(super) fn read_with(
-        certificate: &str,
-        read: impl FnOnce(&str) -> Option<(u64, bytes::Bytes)>,
-    ) -> Option<Self> {
+    /// Like [`Self::read`], but reads from the environment of an attempt.
+    pub(super) fn read_from(environment: &dyn Environment, certificate: &str) -> Result<Self, Unreadable> {
         let name = format!("{CERTIFICATE_RECORD_PREFIX}{certificate}");
-        let (revision, record) = match read(&name) {
-            Some((revision, bytes)) => (revision, serde_json::from_slice(&bytes).ok()?),
-            None => (0, Record::default()),
-        };
-        Some(Self { name, revision, record })
+        let stored = decode_secret(&name, environment.read(&name))?;
+        Ok(Self::new(name, stored))
+    }
+
+    fn new(name: String, stored: Option<Stored<Record>>) -> Self {
+        let (revision, record) = stored.map(|stored| (stored.revision, stored.value)).unwrap_or_default();
+        Self { name, revision, record }
     }
 
     /// Writes the record. Fails with a conflict if another writer has changed it since it was read.
     pub(super) async fn save(&mut self, environment: &dyn Environment) -> Result<(), SecretError> {
-        let bytes = to_json(&self.record);
+        let bytes = self.record.encode();
         let mut tries = 0;
         loop {
             tries += 1;

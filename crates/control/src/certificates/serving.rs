@@ -1,8 +1,8 @@
 //! Installs the recorded certificates and challenge responses in this node's proxy, and reports their status.
 //!
 //! A routing table receives its certificates before it becomes active. A certificate is persisted before it
-//! is served, so that a restart never falls back to an older or self-signed one. An unreadable record is
-//! ignored.
+//! is served, so that a restart never falls back to an older or self-signed one. If a record becomes
+//! unreadable, the certificate that was read before stays in use.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -239,7 +239,7 @@ impl Certificates {
 
     /// Returns the chain and the private key of a certificate in PEM, or `None` if it has not been issued.
     pub fn export(&self, name: &str) -> Option<(String, String)> {
-        StoredRecord::read(&self.0.secrets, name)?.record.issued.map(|issued| (issued.chain, issued.key))
+        StoredRecord::read(&self.0.secrets, name).ok()?.record.issued.map(|issued| (issued.chain, issued.key))
     }
 
     pub(super) fn count_order_outcome(&self, name: &str, is_issued: bool) {
@@ -310,12 +310,9 @@ impl Certificates {
     pub async fn renew(&self, name: &str) -> Result<Renewing, SecretError> {
         let secrets = &self.0.secrets;
         let mut changes = secrets.changes();
-        let read = || {
-            StoredRecord::read(secrets, name)
-                .map(|stored| (stored.revision, stored.record))
-                .unwrap_or_default()
-        };
-        let (_, before) = read();
+        let read = || StoredRecord::read(secrets, name);
+        // An unreadable record is reported below, because storing the request first explains a missing encryption key.
+        let before = read().map(|stored| stored.record).unwrap_or_default();
         let replaced = before.issued_fingerprint();
         let request = format!("{RENEWAL_REQUEST_PREFIX}{name}");
         secrets.put(&request, replaced.as_bytes(), None).await?;
@@ -323,7 +320,10 @@ impl Certificates {
             // The leader resets `next_step` before it removes the request, so a later retry time belongs to a
             // new failure.
             let has_begun = secrets.revision(&request).is_none();
-            let (revision, record) = read();
+            let StoredRecord { revision, record, .. } = match read() {
+                Ok(stored) => stored,
+                Err(unreadable) => return Ok(Renewing::Failed(unreadable.to_string())),
+            };
             if record.issued_fingerprint() != replaced {
                 return Ok(Renewing::Done(revision));
             }

@@ -124,11 +124,8 @@ impl Canaries {
         let mut writes: Vec<_> =
             moved.iter().map(|canary| self.write_progress(canary, phase, reason.clone())).collect();
         let routes: BTreeSet<_> = moved.iter().map(|canary| &canary.route).collect();
-        writes.extend(
-            self.update_promotions(
-                |own| if routes.contains(&own.route) { phase } else { own.progress.phase },
-            ),
-        );
+        let moved_to = |own: &ActiveCanary| routes.contains(&own.route).then_some(phase);
+        writes.extend(self.update_promotions(moved_to, cause == Cause::Operator));
         let (version, route) = (self.version, Some(first.route.clone()));
         let decision =
             Decision { version, route, verdict: phase.verdict(), cause, reason, at_ms: wall_clock_ms() };
@@ -151,11 +148,23 @@ impl Canaries {
             .if_revision(revision)
     }
 
-    fn update_promotions(&self, phase_of: impl Fn(&ActiveCanary) -> Phase) -> Vec<RecordWrite> {
+    /// Returns the writes that make the promoted releases agree with the canaries. `moved_to` returns the new phase of a canary
+    /// that is changing its phase. Only a decision `by_operator` replaces an unreadable record.
+    fn update_promotions(
+        &self,
+        moved_to: impl Fn(&ActiveCanary) -> Option<Phase>,
+        by_operator: bool,
+    ) -> Vec<RecordWrite> {
         let mut groups: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for canary in self.active.iter().filter(|_| self.has_releases) {
+            // Unreadable progress must not withdraw a promotion.
+            let stored = (!canary.progress.is_unreadable).then_some(canary.progress.phase);
+            let Some(phase) = moved_to(canary).or(stored) else { continue };
+            let promotions = Promotions::read(&self.records, &canary.definition);
+            if promotions.is_unreadable && !by_operator {
+                continue;
+            }
             // A release that new settings have started again stays the last good one, unless it fails or is aborted.
-            let (phase, promotions) = (phase_of(canary), Promotions::read(&self.records, &canary.definition));
             if matches!(phase, Phase::Running(_)) && !promotions.has_promoted(&canary.definition) {
                 continue;
             }
@@ -187,12 +196,15 @@ impl Canaries {
             past.extend(match is_last_good_service(key) {
                 true => Some(past_canaries::retain_promotions(key, record)),
                 false => Progress::stored(&self.records, key)
+                    .ok()
+                    .flatten()
                     .and_then(|own| past_canaries::retain(key, own, self.version)),
             });
         }
         // The removals come first, because they can concern the same routes.
         if writes.is_empty() && self.has_releases {
             let lacks_record = |canary: &&ActiveCanary| match canary.step_id.revision {
+                _ if canary.progress.is_unreadable => false,
                 0 => canary.progress.phase == Phase::Promoted,
                 _ => canary.progress.release.as_ref().is_none_or(Release::is_incomplete),
             };
@@ -201,8 +213,67 @@ impl Canaries {
                 incomplete
                     .map(|own| self.write_progress(own, own.progress.phase, own.progress.reason.clone())),
             );
-            writes.extend(self.update_promotions(|canary| canary.progress.phase));
+            writes.extend(self.update_promotions(|_| None, false));
         }
         [past, writes]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gogate_cluster::state::State;
+
+    use super::*;
+    use crate::{records::state_with, rollouts::outline::Outline};
+
+    const DOCUMENT: &str = "listeners: { web: { address: '127.0.0.1:8080' } }\n\
+        services: { old: { endpoints: ['10.0.0.1:80'] }, new: { endpoints: ['10.0.0.2:80'] } }\n\
+        routes: [{ name: shop, service: old, canary: { service: new, steps: [5], interval: 1h } }]";
+
+    fn definition() -> CanaryDefinition {
+        Outline::parse(DOCUMENT).canaries["shop"].clone()
+    }
+
+    fn canaries_of(state: &State) -> Canaries {
+        let (definition, records) = (definition(), state.records().clone());
+        let (progress, step_id) = Progress::read(&records, "shop", &definition);
+        let canary = ActiveCanary {
+            route: "shop".into(),
+            part: None,
+            definition,
+            progress,
+            last_good: None,
+            step_id,
+            was_promoted: false,
+        };
+        Canaries { active: vec![canary], version: 1, is_current: true, records, has_releases: true }
+    }
+
+    fn promote(state: &mut State, cause: Cause) {
+        let canaries = canaries_of(state);
+        let command = canaries.transition(&[&canaries.active[0]], Phase::Promoted, cause, String::new());
+        let Some(Command::Rollout { command, .. }) = command else { panic!("no decision") };
+        state.apply(*command, 0, &mut Vec::new());
+    }
+
+    #[test]
+    fn a_canary_with_unreadable_progress_gets_no_requests_until_an_operator_decides() {
+        let mut state = state_with([RecordWrite::put(Table::Canaries, "shop", "?")]);
+        let canaries = canaries_of(&state);
+        assert_eq!(canaries.active[0].progress.phase, Phase::Failed);
+        assert!(canaries.reconcile().iter().all(Vec::is_empty));
+        promote(&mut state, Cause::Operator);
+        assert_eq!(canaries_of(&state).active[0].progress.phase, Phase::Promoted);
+    }
+
+    #[test]
+    fn only_an_operator_replaces_unreadable_promotions() {
+        let mut state =
+            state_with([RecordWrite::put(Table::Canaries, definition().last_good_service(), "?")]);
+        promote(&mut state, Cause::Healthy);
+        assert!(Promotions::read(state.records(), &definition()).is_unreadable);
+        assert!(canaries_of(&state).reconcile().iter().all(Vec::is_empty));
+        promote(&mut state, Cause::Operator);
+        assert!(Promotions::read(state.records(), &definition()).has_promoted(&definition()));
     }
 }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Command, Record, RecordWrite, Records, RolloutStep, State, Table},
+    state::{Command, RELEASES_SINCE, Record, RecordWrite, Records, RolloutStep, State, Table},
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,13 @@ use super::{
     outline::{Outline, OutlineCache, may_have_canaries},
     progress::{Phase, Progress},
 };
-use crate::running_index::RunningIndex;
+use crate::{
+    records::{RecordTable, Unreadable},
+    running_index::RunningIndex,
+};
+
+/// The results of canaries. The same table has copies of the records of promoted releases, which are never decoded there.
+const PAST_CANARIES: RecordTable<PastCanary> = RecordTable::new(Table::PastCanaries);
 
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -44,8 +50,7 @@ pub(super) fn retain(route: &str, progress: Progress, version: u64) -> Option<Re
     let release = progress.release.as_ref().map(|release| release.identity().description);
     key.extend(release.map(|release| format!(" {}", gogate_config::sha256_hex(release.as_bytes()))));
     let past = PastCanary { progress, removed_by_version: version };
-    let value = serde_json::to_vec(&past).expect("strings and numbers always serialize");
-    Some(RecordWrite::put(Table::PastCanaries, key, value).expiring_in(RETENTION))
+    Some(PAST_CANARIES.put(key, &past).expiring_in(RETENTION))
 }
 
 /// Returns the write that retains the promoted releases of a last good service that the document no longer has.
@@ -62,21 +67,30 @@ pub(super) fn revive_promotions(records: &Records, service: &str) -> Option<Reco
     Some(RecordWrite::put(Table::Canaries, service, past.value.clone()).if_revision(0))
 }
 
-/// Returns the result that the `canary` of `route` had when `version` of the document was replaced.
+/// Returns the result that the `canary` of `route` had when `version` of the document was replaced. Fails if no result
+/// applies, but an unreadable record could.
 fn retained_progress(
     records: &Records,
     route: &str,
     canary: &CanaryDefinition,
     version: u64,
-) -> Option<Progress> {
+) -> Result<Option<Progress>, Unreadable> {
     let prefix = key_prefix(route, &canary.fingerprint);
-    let own = records.iter(Table::PastCanaries).filter(|(key, _)| {
+    let own = PAST_CANARIES.undecoded(records, &prefix).filter(|(key, _)| {
         key.strip_prefix(&prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
     });
-    let results = own.filter_map(|(_, record)| serde_json::from_slice::<PastCanary>(&record.value).ok());
-    let results =
-        results.filter(|past| version < past.removed_by_version && past.progress.belongs_to(canary));
-    results.min_by_key(|past| past.removed_by_version).map(|past| past.progress)
+    let (mut results, mut unreadable) = (Vec::new(), None);
+    for (key, record) in own {
+        match PAST_CANARIES.decode(key, record) {
+            Ok(past) => results.push(past.value),
+            Err(error) => unreadable = Some(error),
+        }
+    }
+    results.retain(|past| version < past.removed_by_version && past.progress.belongs_to(canary));
+    match results.into_iter().min_by_key(|past| past.removed_by_version) {
+        Some(past) => Ok(Some(past.progress)),
+        None => unreadable.map_or(Ok(None), Err),
+    }
 }
 
 /// Returns the progress records of the canaries that a rollback to `version` brings back. `is_rolled_back`
@@ -96,17 +110,23 @@ pub(super) fn restored_progress(
             && !current.canaries.get(*route).is_some_and(is_active)
     });
     for (route, canary) in returning {
+        services.insert(canary.last_good_service());
+        // An unreadable record stays, and keeps requests away from the canary that returns.
+        let Ok(stored) = Progress::stored(records, route) else { continue };
         // The leader moves a record to the other table only in its next round after the change.
-        let unmoved = Progress::stored(records, route).filter(|progress| progress.belongs_to(canary));
-        let progress = unmoved.or_else(|| retained_progress(records, route, canary, version));
+        let unmoved = stored.clone().filter(|progress| progress.belongs_to(canary));
+        let progress = unmoved.or_else(|| {
+            retained_progress(records, route, canary, version).unwrap_or_else(|record| {
+                Some(Progress::unreadable(canary, state.format() >= RELEASES_SINCE, &record))
+            })
+        });
         if let Some(result) = progress.filter(|own| !matches!(own.phase, Phase::Running(_))) {
             // The leader cannot retain the result that this write replaces, and a second rollback needs it.
-            let replaced = Progress::stored(records, route).filter(|own| !own.belongs_to(canary));
+            let replaced = stored.filter(|own| !own.belongs_to(canary));
             writes
                 .extend(replaced.and_then(|own| retain(route, own, state.documents().current_version() + 1)));
             writes.push(result.to_write(route));
         }
-        services.insert(canary.last_good_service());
     }
     let in_use: BTreeSet<_> = current.canaries.values().map(CanaryDefinition::last_good_service).collect();
     for service in services.difference(&in_use) {

@@ -11,6 +11,10 @@ use super::{
     definition::{CanaryDefinition, Release},
     releases::Promotions,
 };
+use crate::records::{RecordTable, Stored, Unreadable};
+
+/// The progress of canaries, by route.
+const PROGRESS: RecordTable<Progress> = RecordTable::new(Table::Canaries);
 
 /// The state of a canary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +41,9 @@ pub struct Progress {
     pub phase: Phase,
     /// The reason why the canary entered this phase.
     pub reason: String,
+    /// Whether this value stands in for an unreadable record.
+    #[serde(skip)]
+    pub(super) is_unreadable: bool,
 }
 
 /// Identifies one attempt at one step, so that the measurements of different steps are never mixed.
@@ -97,7 +104,14 @@ impl Progress {
             release: has_releases.then(|| canary.release.clone()),
             phase,
             reason,
+            is_unreadable: false,
         }
+    }
+
+    /// Returns the progress of a canary whose record is unreadable. The canary receives no requests, because it may have failed.
+    pub(super) fn unreadable(canary: &CanaryDefinition, has_releases: bool, record: &Unreadable) -> Self {
+        let reason = format!("{record}: retry or promote the canary");
+        Self { is_unreadable: true, ..Self::new(canary, has_releases, Phase::Failed, reason) }
     }
 
     pub(super) fn fingerprint(&self) -> &str {
@@ -111,13 +125,12 @@ impl Progress {
 
     /// Returns the write that makes this the progress of the canary of `route`.
     pub(super) fn to_write(&self, route: &str) -> RecordWrite {
-        let value = serde_json::to_vec(self).expect("strings and numbers always serialize");
-        RecordWrite::put(Table::Canaries, route, value)
+        PROGRESS.put(route, self)
     }
 
     /// Reads the record of `route`, which may belong to an earlier canary.
-    pub(super) fn stored(records: &Records, route: &str) -> Option<Self> {
-        serde_json::from_slice(&records.get(Table::Canaries, route)?.value).ok()
+    pub(super) fn stored(records: &Records, route: &str) -> Result<Option<Self>, Unreadable> {
+        Ok(PROGRESS.get(records, route)?.map(|stored| stored.value))
     }
 
     /// Reads the progress of the `canary` of `route`.
@@ -129,16 +142,16 @@ impl Progress {
                 && progress.release.as_ref().is_some_and(|own| !canary.release.includes(own))
                 && is_last_good()
         };
-        let stored = Self::stored(records, route)
-            .filter(|progress| progress.belongs_to(canary) && !is_undone(progress));
-        let revision = records
-            .get(Table::Canaries, route)
-            .filter(|_| stored.is_some())
-            .map_or(0, |record| record.revision);
-        let progress = stored.unwrap_or_else(|| match is_last_good() {
-            true => Self::new(canary, true, Phase::Promoted, "it is the last good release".to_owned()),
-            false => Self::new(canary, true, Phase::Running(0), String::new()),
-        });
+        let (progress, revision) = match PROGRESS.get(records, route) {
+            Ok(Some(Stored { revision, value })) if value.belongs_to(canary) && !is_undone(&value) => {
+                (value, revision)
+            }
+            Ok(_) if is_last_good() => {
+                (Self::new(canary, true, Phase::Promoted, "it is the last good release".to_owned()), 0)
+            }
+            Ok(_) => (Self::new(canary, true, Phase::Running(0), String::new()), 0),
+            Err(record) => (Self::unreadable(canary, true, &record), record.revision),
+        };
         let release = Some(gogate_config::sha256(canary.release.identity().description));
         (progress, StepId { fingerprint: canary.fingerprint.clone(), revision, release })
     }

@@ -12,6 +12,10 @@ use super::{
     definition::{CanaryDefinition, Release},
     release_settings::ReleaseSettings,
 };
+use crate::records::{RecordTable, Stored, Unreadable};
+
+/// The promoted releases, by last good service.
+const PROMOTIONS: RecordTable<Promotions> = RecordTable::new(Table::Canaries);
 
 /// The release before the last one is retained, because an operator can abort the last one after its promotion.
 const PROMOTIONS_MAX: usize = 2;
@@ -24,6 +28,9 @@ pub(super) struct Promotions {
     has_successions: bool,
     #[serde(skip)]
     revision: u64,
+    /// Whether this value stands in for an unreadable record.
+    #[serde(skip)]
+    pub(super) is_unreadable: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,11 +44,13 @@ struct Promotion {
 }
 
 impl Promotions {
+    /// Reads the record of `canary`. If the record is unreadable, no release counts as promoted, so that none skips its steps.
     pub(super) fn read(records: &Records, canary: &CanaryDefinition) -> Self {
-        let Some(record) = records.get(Table::Canaries, &canary.last_good_service()) else {
-            return Self::default();
-        };
-        Self { revision: record.revision, ..serde_json::from_slice(&record.value).unwrap_or_default() }
+        match PROMOTIONS.get(records, &canary.last_good_service()) {
+            Ok(Some(Stored { revision, value })) => Self { revision, ..value },
+            Ok(None) => Self::default(),
+            Err(Unreadable { revision, .. }) => Self { revision, is_unreadable: true, ..Self::default() },
+        }
     }
 
     /// Returns whether `canary` needs no steps, because its release is the last one that was promoted.
@@ -87,8 +96,8 @@ impl Promotions {
             fingerprints: BTreeSet::new(),
             settings: Some(settings),
         };
-        let value = serde_json::to_vec(&Self { newest_first: vec![first], ..Self::default() }).ok()?;
-        Some(RecordWrite::put(Table::Canaries, canary.last_good_service(), value).if_revision(0))
+        let promotions = Self { newest_first: vec![first], ..Self::default() };
+        Some(PROMOTIONS.put(canary.last_good_service(), &promotions).if_revision(0))
     }
 
     pub(super) fn contains(&self, release: &Release) -> bool {
@@ -126,7 +135,7 @@ impl Promotions {
             next.newest_first.truncate(PROMOTIONS_MAX);
             next.has_successions |= next.newest_first.len() > 1;
         }
-        let (key, value) = (canaries.first()?.0.last_good_service(), serde_json::to_vec(&next).ok()?);
-        (next != *self).then(|| RecordWrite::put(Table::Canaries, key, value).if_revision(self.revision))
+        let key = canaries.first()?.0.last_good_service();
+        (next != *self).then(|| PROMOTIONS.put(key, &next).if_revision(self.revision))
     }
 }

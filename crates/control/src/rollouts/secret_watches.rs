@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Cause, Command, Decision, Record, RecordWrite, RolloutStep, State, Table, Verdict},
+    state::{Cause, Command, Decision, RecordWrite, RolloutStep, State, Table, Verdict},
 };
 use gogate_telemetry::clock::wall_clock_ms;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,13 @@ use super::{
     outline::OutlineCache,
     trials::REVERT_AUTHOR_PREFIX,
 };
-use crate::secrets::stored::{SecretDescription, StoredSecrets};
+use crate::{
+    records::{RecordTable, Stored},
+    secrets::stored::{SecretDescription, StoredSecrets},
+};
+
+/// The watches, by the name of the secret.
+const WATCHES: RecordTable<SecretWatch> = RecordTable::new(Table::SecretWatches);
 
 /// The interval at which the leader removes the replaced values that have expired.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -48,11 +54,11 @@ type Judgement = ((Verdict, Cause), String);
 /// Returns the command that watches `version` of a secret, which is about to be stored. It supersedes an earlier watch.
 pub async fn begin(cluster: &Cluster, name: &str, version: u64, watch_ms: u64) -> Command {
     let baseline = Measurements::gather(cluster).await.baseline();
-    let (now_ms, earlier) = cluster
-        .read(|state| (state.trial_clock_ms(), state.records().get(Table::SecretWatches, name).cloned()));
+    let (now_ms, earlier) =
+        cluster.read(|state| (state.trial_clock_ms(), WATCHES.get(state.records(), name)));
     let watch = SecretWatch { version, ends_at_ms: now_ms + watch_ms, watch_ms, baseline };
-    let write = RecordWrite::put(Table::SecretWatches, name, serde_json::to_vec(&watch).unwrap_or_default());
-    match earlier.as_ref().and_then(parse).filter(|earlier| earlier.version < version) {
+    let write = WATCHES.put(name, &watch);
+    match earlier.ok().flatten().map(|earlier| earlier.value).filter(|earlier| earlier.version < version) {
         Some(earlier) => with_decision(write, name, earlier.version, superseded_by(version)),
         None => Command::WriteRecords(vec![write]),
     }
@@ -61,10 +67,6 @@ pub async fn begin(cluster: &Cluster, name: &str, version: u64, watch_ms: u64) -
 /// Returns the start of the reason of a decision about `version` of a secret.
 pub fn reason_prefix(version: u64) -> String {
     format!("version {version}: ")
-}
-
-fn parse(record: &Record) -> Option<SecretWatch> {
-    serde_json::from_slice(&record.value).ok()
 }
 
 fn superseded_by(version: u64) -> Judgement {
@@ -91,26 +93,20 @@ pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, secrets: StoredS
             secrets.remove_expired_values().await;
             next_cleanup = Instant::now() + CLEANUP_INTERVAL;
         }
-        let watches: Vec<(Arc<str>, Record)> = cluster.read(|state| {
-            state
-                .records()
-                .iter(Table::SecretWatches)
-                .map(|(name, record)| (name.clone(), record.clone()))
-                .collect()
-        });
+        // An unreadable watch stays undecided until the next rotation replaces it.
+        let watches = cluster.read(|state| WATCHES.list(state.records(), "")).into_iter();
+        let watches: Vec<_> = watches.filter_map(|(name, watch)| Some((name, watch.ok()?))).collect();
         if watches.is_empty() {
             reports = LatestReports::default();
             continue;
         }
         let measurements = Measurements::gather_with(&cluster, outlines.executor, &mut reports).await;
-        for (name, record) in watches {
+        for (name, Stored { revision, value: watch }) in watches {
             let judge = Judge { cluster: &cluster, outlines: &outlines, secrets: &secrets, name: &name };
-            let Some(watch) = parse(&record) else { continue };
-            let Some(judgement) = judge.decide(&watch, &measurements, record.revision).await else {
+            let Some(judgement) = judge.decide(&watch, &measurements, revision).await else {
                 continue;
             };
-            let removal =
-                RecordWrite::remove(Table::SecretWatches, name.clone()).if_revision(record.revision);
+            let removal = WATCHES.remove(name.clone()).if_revision(revision);
             propose(&cluster, with_decision(removal, &name, watch.version, judgement)).await;
         }
     }

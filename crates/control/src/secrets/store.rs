@@ -13,6 +13,10 @@ use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
 
 use super::{key::Key, key_files::KeyFiles};
+use crate::records::{RecordValue, Stored, Unreadable};
+
+/// The name of the store in messages about unreadable records.
+const STORE_NAME: &str = "encrypted store";
 
 /// Timeout for writing a secret to the cluster. The same timeout applies to waiting for the encryption key.
 pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +65,19 @@ pub enum SecretError {
     NotDone(String),
 }
 
+/// Decodes the revision and the decrypted bytes of the secret `name`, if the secret exists.
+pub(crate) fn decode_secret<V: RecordValue>(
+    name: &str,
+    secret: Option<(u64, Bytes)>,
+) -> Result<Option<Stored<V>>, Unreadable> {
+    secret.map(|(revision, bytes)| Stored::decode(STORE_NAME, name, revision, &bytes)).transpose()
+}
+
+/// Logs that the content of the secret `name` is unreadable, and returns the error.
+pub(crate) fn unreadable_secret(name: &str, revision: u64) -> Unreadable {
+    Unreadable::new(STORE_NAME, name, revision).logged()
+}
+
 impl SecretError {
     /// Returns whether the store has reached its limit, so that the write can succeed only after a deletion.
     #[doc(hidden)]
@@ -107,6 +124,19 @@ impl Secrets {
             Some((self.key(state.sealed())?, value.clone()))
         })?;
         Some((value.revision, key.decrypt(name, &value.bytes)?))
+    }
+
+    /// Reads a secret from the local replica, and decodes it. Returns `None` if it does not exist.
+    pub(crate) fn read<V: RecordValue>(&self, name: &str) -> Result<Option<Stored<V>>, Unreadable> {
+        let found = self.cluster.read(|state| {
+            let value = state.sealed().values().get(name)?;
+            Some((self.key(state.sealed()), value.clone()))
+        });
+        let Some((key, value)) = found else { return Ok(None) };
+        // A missing key is not logged for each secret, because `problem` reports it for the whole node.
+        let key = key.ok_or_else(|| Unreadable::new(STORE_NAME, name, value.revision))?;
+        let bytes = key.decrypt(name, &value.bytes).ok_or_else(|| unreadable_secret(name, value.revision))?;
+        decode_secret(name, Some((value.revision, bytes)))
     }
 
     /// Returns the revision of a secret, even if this node cannot decrypt it.

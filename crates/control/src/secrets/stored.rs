@@ -12,6 +12,7 @@ use gogate_telemetry::clock::wall_clock_ms;
 use serde::{Deserialize, Serialize};
 
 use super::store::{SecretError, Secrets};
+use crate::records::{RecordValue, Stored};
 
 /// The topic under which a node reports the revision of the secrets that its routing table uses.
 pub const ENFORCEMENT_TOPIC: &str = "secrets";
@@ -67,11 +68,19 @@ pub fn missing_secret_message(name: &str) -> String {
     format!("there is no secret `{name}`: store it with `gogate secret set {name}`")
 }
 
-impl StoredSecret {
-    fn encode(&self) -> String {
-        format!("{}\n{}", serde_json::json!(self.description), self.value.0)
+impl RecordValue for StoredSecret {
+    fn encode(&self) -> Vec<u8> {
+        format!("{}\n{}", serde_json::json!(self.description), self.value.0).into_bytes()
     }
 
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (description, value) = std::str::from_utf8(bytes).ok()?.split_once('\n')?;
+        let description = serde_json::from_str(description).ok()?;
+        Some(Self { revision: 0, description, value: Secret(value.to_owned()) })
+    }
+}
+
+impl StoredSecret {
     fn has_expired(&self) -> bool {
         Duration::from_millis(wall_clock_ms().saturating_sub(self.description.updated_at_ms)) > UNDO_PERIOD
     }
@@ -91,13 +100,8 @@ impl StoredSecrets {
     }
 
     fn decrypt(&self, key: &str) -> Option<StoredSecret> {
-        let (revision, bytes) = self.0.get(key)?;
-        let (description, value) = std::str::from_utf8(&bytes).ok()?.split_once('\n')?;
-        Some(StoredSecret {
-            revision,
-            description: serde_json::from_str(description).ok()?,
-            value: Secret(value.to_owned()),
-        })
+        let Stored { revision, value } = self.0.read::<StoredSecret>(key).ok().flatten()?;
+        Some(StoredSecret { revision, ..value })
     }
 
     /// Returns the decrypted value, or an error message for the operator.
@@ -112,7 +116,7 @@ impl StoredSecrets {
 
     /// Stores `secret` unless it has changed since its `revision`, and returns the new revision.
     pub async fn put(&self, name: &str, secret: &StoredSecret) -> Result<u64, SecretError> {
-        self.0.put(&format!("{NAME_PREFIX}{name}"), secret.encode().as_bytes(), Some(secret.revision)).await
+        self.0.put(&format!("{NAME_PREFIX}{name}"), &secret.encode(), Some(secret.revision)).await
     }
 
     /// Retains `current` for [`UNDO_PERIOD`], because `next` is about to replace it. Backups do not include the copy.
@@ -128,10 +132,7 @@ impl StoredSecrets {
             current.value = replaced.value;
         }
         current.description.updated_at_ms = wall_clock_ms();
-        self.0
-            .put_transient(&format!("{REPLACED_PREFIX}{name}"), current.encode().as_bytes(), None)
-            .await
-            .map(drop)
+        self.0.put_transient(&format!("{REPLACED_PREFIX}{name}"), &current.encode(), None).await.map(drop)
     }
 
     /// Returns the next version of a secret, with the value that its last rotation has replaced. Returns `None` if that value

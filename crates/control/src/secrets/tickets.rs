@@ -12,6 +12,7 @@ use gogate_telemetry::clock::wall_clock_ms;
 use tracing::debug;
 
 use super::store::Secrets;
+use crate::records::{RecordValue, Stored};
 
 /// The name of the cluster secret that stores the ticket keys.
 const SECRET_NAME: &str = "tickets";
@@ -39,8 +40,13 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
     let mut changes = secrets.changes();
     let mut in_use = None;
     loop {
-        let (stored, now_ms) = (secrets.get(SECRET_NAME), wall_clock_ms());
-        let keys = stored.as_ref().and_then(|(_, bytes)| RotatingTicketKeys::decode(bytes));
+        let (expected, keys) = match secrets.read::<RotatingTicketKeys>(SECRET_NAME) {
+            Ok(Some(Stored { revision, value })) => (revision, Some(value)),
+            Ok(None) => (0, None),
+            // The keys are disposable, so unreadable keys are replaced like expired keys.
+            Err(unreadable) => (unreadable.revision, None),
+        };
+        let now_ms = wall_clock_ms();
         let fresh = keys.filter(|keys| keys.age(now_ms) < KEY_AGE_MAX);
         if fresh.map(|keys| keys.next) != in_use {
             in_use = fresh.map(|keys| keys.next);
@@ -52,11 +58,9 @@ pub async fn keep(cluster: Cluster, secrets: Secrets, proxy: Arc<Proxy>) {
             && proxy.has_tls()
             && cluster.leads()
             && secrets.problem().is_none()
+            && let Err(error) = secrets.put_transient(SECRET_NAME, &rotated.encode(), Some(expected)).await
         {
-            let expected = stored.map_or(0, |(revision, _)| revision);
-            if let Err(error) = secrets.put_transient(SECRET_NAME, &rotated.encode(), Some(expected)).await {
-                debug!(%error, "cannot rotate the session ticket keys; retrying");
-            }
+            debug!(%error, "cannot rotate the session ticket keys; retrying");
         }
         tokio::select! {
             _ = changes.changed() => {}
@@ -81,7 +85,9 @@ impl RotatingTicketKeys {
     fn age(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.abs_diff(self.rotated_ms))
     }
+}
 
+impl RecordValue for RotatingTicketKeys {
     fn encode(&self) -> Vec<u8> {
         [&self.rotated_ms.to_be_bytes()[..], &self.previous, &self.current, &self.next].concat()
     }

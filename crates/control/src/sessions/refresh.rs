@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use gogate_cluster::{
     Cluster,
-    state::{NodeId, RecordWrite, Table},
+    state::{NodeId, Table},
 };
 use gogate_proxy::oidc::{
     RefreshError, RefreshRecovery, RelyingParty, Session, SessionEvent, SessionId, Sessions,
@@ -24,6 +24,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
+
+use crate::records::RecordTable;
+
+const OWNERS: RecordTable<Ownership> = RecordTable::new(Table::Sessions);
 
 /// The topic of calls to an owner. It is also the purpose for which the reply is encrypted.
 const TOPIC: &str = "session-refresh";
@@ -50,11 +54,11 @@ pub(super) struct Refresher {
 /// The replicated record of a session's latest refresh.
 #[derive(Serialize, Deserialize)]
 struct Ownership {
+    /// A random number by which a node recognizes its write after an unknown outcome.
+    attempt: u64,
     node: NodeId,
     /// The first generation whose refresh token no node has been allowed to use.
     unused_from: u64,
-    /// A random number by which a node recognizes its write after an unknown outcome.
-    attempt: u64,
 }
 
 enum Owner {
@@ -139,20 +143,20 @@ impl Refresher {
         let (key, attempt, deadline) =
             (key(&session.id), rand::random::<u64>(), Instant::now() + OWNERSHIP_TIMEOUT);
         loop {
-            let (record, count) = self.cluster.read(|state| {
-                (state.records().get(Table::Sessions, &key).cloned(), state.records().count(Table::Sessions))
-            });
+            let (record, count) = self
+                .cluster
+                .read(|state| (OWNERS.get(state.records(), &key), state.records().count(Table::Sessions)));
+            let record = record.map_err(|unreadable| unreadable.to_string())?;
             let revision = record.as_ref().map_or(0, |record| record.revision);
-            match record.map(|record| serde_json::from_slice::<Ownership>(&record.value)) {
-                Some(Ok(owner)) if owner.attempt == attempt => return Ok(Owner::Caller(revision)),
-                Some(Ok(owner)) if owner.unused_from > session.generation => {
+            match record.map(|record| record.value) {
+                Some(owner) if owner.attempt == attempt => return Ok(Owner::Caller(revision)),
+                Some(owner) if owner.unused_from > session.generation => {
                     return Ok(Owner::Node(owner.node));
                 }
-                Some(Err(error)) => return Err(format!("cannot read the session's record: {error}")),
                 None if count >= RECORDS_MAX => {
                     return Err(format!("the cluster already tracks {RECORDS_MAX} sessions"));
                 }
-                Some(Ok(_)) | None => {}
+                Some(_) | None => {}
             }
             if self.observe_leader() > OWNERSHIP_TIMEOUT {
                 return Err("this node has no quorum".into());
@@ -172,10 +176,9 @@ impl Refresher {
         attempt: u64,
         revision: u64,
     ) -> Result<u64, String> {
-        let value = json!(Ownership { node: self.cluster.node_id(), unused_from, attempt }).to_string();
+        let ownership = Ownership { attempt, node: self.cluster.node_id(), unused_from };
         let lifetime = id.time_left(wall_clock_ms()) + Sessions::RETENTION;
-        let write =
-            RecordWrite::put(Table::Sessions, key(id), value).if_revision(revision).expiring_in(lifetime);
+        let write = OWNERS.put(key(id), &ownership).if_revision(revision).expiring_in(lifetime);
         self.cluster.write_records(vec![write], WRITE_TIMEOUT).await.map_err(|error| error.to_string())
     }
 

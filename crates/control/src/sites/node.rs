@@ -49,7 +49,7 @@ impl Sites {
         if self.status.lock().has_caught_up || self.cluster.leader().is_none() {
             return false;
         }
-        let records = self.cluster.read(SiteRecord::read_all);
+        let records = self.cluster.read(SiteRecord::read_all).readable;
         let status = self.status.lock();
         records.iter().any(|(name, record)| record.current.as_ref() != status.served_versions.get(name))
     }

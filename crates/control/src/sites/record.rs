@@ -6,6 +6,11 @@ use gogate_cluster::state::{RecordWrite, State, Table};
 use gogate_site::manifest::Content;
 use serde::{Deserialize, Serialize};
 
+use crate::records::{RecordTable, Stored, Unreadable};
+
+/// The sites, by name.
+const SITES: RecordTable<SiteRecord> = RecordTable::new(Table::Sites);
+
 /// How long the files of a replaced version are still served.
 const REPLACED_LIFETIME_MS: u64 = 24 * 3_600_000;
 /// How long nodes retain a version whose publication has not finished.
@@ -27,6 +32,15 @@ pub struct SiteRecord {
     /// The record's revision in its table, or 0 if the record is new.
     #[serde(skip)]
     revision: u64,
+}
+
+/// The records of all sites, by name.
+#[derive(Debug, Default)]
+pub struct SiteRecords {
+    /// The sites that this node can serve.
+    pub readable: BTreeMap<Arc<str>, SiteRecord>,
+    /// The sites that may belong to any part, and may need any stored file.
+    pub unreadable: BTreeMap<Arc<str>, Unreadable>,
 }
 
 /// One version of a site.
@@ -74,29 +88,39 @@ impl SiteRecord {
         Self { part, current: None, versions: BTreeMap::new(), last_number: 0, revision: 0 }
     }
 
-    /// Returns the record of the site `name`, or `None` if there is no such site.
-    pub fn read(state: &State, name: &str) -> Option<Self> {
-        let record = state.records().get(Table::Sites, name)?;
-        Some(Self { revision: record.revision, ..serde_json::from_slice::<Self>(&record.value).ok()? })
+    /// Returns a record without versions that stands in for `unreadable`, so that an operator can remove the site.
+    pub fn for_removal(unreadable: &Unreadable) -> Self {
+        Self { revision: unreadable.revision, ..Self::new(String::new()) }
     }
 
-    /// Returns the records of all sites, by name.
-    pub fn read_all(state: &State) -> BTreeMap<Arc<str>, Self> {
-        state
-            .records()
-            .iter(Table::Sites)
-            .filter_map(|(name, _)| Some((name.clone(), Self::read(state, name)?)))
-            .collect()
+    /// Returns the record of the site `name`, or `None` if there is no such site.
+    pub fn read(state: &State, name: &str) -> Result<Option<Self>, Unreadable> {
+        Ok(SITES.get(state.records(), name)?.map(|Stored { revision, value }| Self { revision, ..value }))
+    }
+
+    /// Returns the records of all sites.
+    pub fn read_all(state: &State) -> SiteRecords {
+        let mut all = SiteRecords::default();
+        for (name, record) in SITES.list(state.records(), "") {
+            match record {
+                Ok(Stored { revision, value }) => {
+                    all.readable.insert(name, Self { revision, ..value });
+                }
+                Err(unreadable) => {
+                    all.unreadable.insert(name, unreadable);
+                }
+            }
+        }
+        all
     }
 
     /// Returns a write that fails if the record has changed since it was read.
     pub(super) fn to_write(&self, name: &str) -> RecordWrite {
-        let json = serde_json::to_vec(self).expect("the record consists of strings and numbers");
-        RecordWrite::put(Table::Sites, name, json).if_revision(self.revision)
+        SITES.put(name, self).if_revision(self.revision)
     }
 
     pub(super) fn to_removal(&self, name: &str) -> RecordWrite {
-        RecordWrite::remove(Table::Sites, name).if_revision(self.revision)
+        SITES.remove(name).if_revision(self.revision)
     }
 
     /// Returns the version that the current one replaced, or `None` if there is none.
@@ -180,12 +204,23 @@ impl SiteRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::records::state_with;
 
     fn publish(mut record: SiteRecord, at_ms: u64) -> SiteRecord {
         let manifest = Content::from_bytes(&at_ms.to_be_bytes());
         let number = record.add(Publication { manifest, files: 1, size: 1, at_ms, by: String::new() });
         record.announce(number, at_ms);
         record.activate(number, manifest, at_ms).unwrap()
+    }
+
+    #[test]
+    fn an_unreadable_site_is_reported_and_can_be_removed() {
+        let writes =
+            [SiteRecord::new("default".into()).to_write("blog"), RecordWrite::put(Table::Sites, "shop", "?")];
+        let SiteRecords { readable, unreadable } = SiteRecord::read_all(&state_with(writes.clone()));
+        assert_eq!((readable.len(), readable["blog"].revision), (1, 1));
+        let removal = SiteRecord::for_removal(&unreadable["shop"]).to_removal("shop");
+        assert_eq!(SiteRecord::read(&state_with(writes.into_iter().chain([removal])), "shop"), Ok(None));
     }
 
     #[test]

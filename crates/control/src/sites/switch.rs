@@ -110,6 +110,7 @@ impl Sites {
                 .map_err(|error| SwitchError::NotSwitched(error.reason))?;
             let record = self.cluster.read(|state| SiteRecord::read(state, name));
             let record = record
+                .map_err(|unreadable| SwitchError::NotSwitched(unreadable.to_string()))?
                 .and_then(|record| record.activate(number, manifest, wall_clock_ms()))
                 .ok_or_else(version_removed)?;
             match self.cluster.write_records(vec![record.to_write(name)], time_until(deadline)).await {
@@ -135,7 +136,10 @@ impl Sites {
     pub async fn wait_for_restored(&self, deadline: Instant) -> Result<(), SwitchError> {
         let (revision, records) =
             self.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
-        let manifests = records.values().flat_map(SiteRecord::published_manifests).collect();
+        if let Some(unreadable) = records.unreadable.values().next() {
+            return Err(SwitchError::NotDurable(unreadable.to_string()));
+        }
+        let manifests = records.readable.values().flat_map(SiteRecord::published_manifests).collect();
         self.wait_for_copies(
             &ProgressRequest { manifests, revision },
             Patience::UntilStalled(STALL_TIMEOUT),

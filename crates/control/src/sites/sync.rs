@@ -24,7 +24,7 @@ use super::{
     fetcher::{Fetcher, Need, WantedVersion},
     integrity,
     node::Sites,
-    record::SiteRecord,
+    record::{SiteRecord, SiteRecords},
     serving::{LoadedSite, ServingPlan},
     store::ContentStore,
 };
@@ -41,8 +41,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The interval at which unreferenced files are removed and lost files are detected.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1800);
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-
-type Records = BTreeMap<Arc<str>, SiteRecord>;
 
 struct Synchronizer {
     sites: Sites,
@@ -92,9 +90,9 @@ pub fn task(
 }
 
 /// Returns the versions that every node stores, the most urgent first.
-fn wanted_versions(records: &Records) -> Vec<WantedVersion> {
+fn wanted_versions(records: &SiteRecords) -> Vec<WantedVersion> {
     let mut wanted = Vec::new();
-    for (name, record) in records {
+    for (name, record) in &records.readable {
         for (rank, (number, version)) in record.stored_versions(wall_clock_ms()).into_iter().enumerate() {
             let need = match (Some(number) == record.current, version.was_current, version.is_lost) {
                 (true, ..) => Need::Current,
@@ -153,7 +151,7 @@ impl Synchronizer {
     }
 
     /// Serves what is on disk, and starts to fetch the rest. Returns the versions that are missing.
-    async fn synchronize(&mut self, revision: u64, records: &Records) -> Vec<WantedVersion> {
+    async fn synchronize(&mut self, revision: u64, records: &SiteRecords) -> Vec<WantedVersion> {
         let mut wanted = wanted_versions(records);
         self.complete =
             &self.complete & &wanted.iter().map(|version| version.manifest).collect::<BTreeSet<_>>();
@@ -178,8 +176,8 @@ impl Synchronizer {
 
     /// Marks the old versions that no node has, so that backups and changes of voters do not wait for them. A node that
     /// has such a version after all removes the mark.
-    async fn update_lost_marks(&mut self, records: &Records) {
-        for (name, record) in records {
+    async fn update_lost_marks(&mut self, records: &SiteRecords) {
+        for (name, record) in &records.readable {
             let mut updated = record.clone();
             for (number, version) in updated.versions.iter_mut().filter(|(_, version)| version.was_current) {
                 let manifest = version.publication.manifest;
@@ -205,9 +203,10 @@ impl Synchronizer {
     }
 
     /// Passes the complete versions to the proxy, and reports them to the cluster.
-    async fn serve(&mut self, revision: u64, records: &Records) {
-        self.served.retain(|name, _| records.get(name).is_some_and(|record| record.current.is_some()));
-        for (name, record) in records {
+    async fn serve(&mut self, revision: u64, records: &SiteRecords) {
+        self.served
+            .retain(|name, _| records.readable.get(name).is_some_and(|record| record.current.is_some()));
+        for (name, record) in &records.readable {
             let previous = self.served.get(name).cloned();
             let served = previous.as_ref().map(|previous| &previous.plan);
             let Some(plan) = self.plan(record, served).filter(|plan| served != Some(plan)) else { continue };
@@ -245,19 +244,24 @@ impl Synchronizer {
         Some(ServingPlan { current: (number, current.publication.manifest), others })
     }
 
-    fn report(&self, revision: u64, records: &Records) {
+    fn report(&self, revision: u64, SiteRecords { readable, unreadable }: &SiteRecords) {
         let mut status = self.sites.status.lock();
         status.revision = revision;
         status.complete.clone_from(&self.complete);
         status.served_versions =
             self.served.iter().map(|(name, loaded)| (name.clone(), loaded.plan.current.0)).collect();
-        if records.iter().all(|(name, record)| record.current.as_ref() == status.served_versions.get(name)) {
+        if unreadable.is_empty()
+            && readable
+                .iter()
+                .all(|(name, record)| record.current.as_ref() == status.served_versions.get(name))
+        {
             self.sites.cluster.mark_enforced(SERVING_TOPIC, revision);
         }
-        let has_all = records
-            .values()
-            .flat_map(SiteRecord::published_manifests)
-            .all(|manifest| self.complete.contains(&manifest));
+        let has_all = unreadable.is_empty()
+            && readable
+                .values()
+                .flat_map(SiteRecord::published_manifests)
+                .all(|manifest| self.complete.contains(&manifest));
         self.sites.cluster.mark_enforced(SITE_CONTENTS_TOPIC, if has_all { revision } else { 0 });
     }
 
@@ -267,6 +271,10 @@ impl Synchronizer {
             return;
         }
         let records = self.sites.cluster.read(SiteRecord::read_all);
+        // An unreadable record could refer to any file.
+        if !records.unreadable.is_empty() {
+            return;
+        }
         let mut manifests: BTreeSet<_> =
             wanted_versions(&records).into_iter().map(|version| version.manifest).collect();
         manifests.extend(self.served.values().map(|loaded| loaded.plan.current.1));

@@ -287,6 +287,16 @@ async fn a_changed_profile_causes_an_order_that_requests_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unreadable_account_is_reported_and_not_replaced() {
+    let (mut scenario, name) =
+        (Scenario::new(""), format!("accounts/{}", sha256_hex(format!("{DIRECTORY} "))));
+    let revision = scenario.simulation.world().store(&name, b"?");
+    assert!(!scenario.issues_within(HOUR).await);
+    assert!(scenario.record()["error"].as_str().unwrap().contains("cannot read the record"));
+    assert_eq!((scenario.simulation.read(&name).unwrap().0, scenario.count("account")), (revision, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_certificate_and_an_account_in_the_encoding_of_0_3_0_are_kept() {
     let (mut scenario, key) = (Scenario::new(""), rcgen::KeyPair::generate().unwrap());
     let mut params = rcgen::CertificateParams::new([DOMAIN.to_owned()]).unwrap();

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 
 use gogate_api as api;
-use gogate_cluster::state::{EDITS_SINCE, RECORDS_SINCE, RecordWrite, State, StoredVersion, Table};
+use gogate_cluster::state::{EDITS_SINCE, RECORDS_SINCE, State, StoredVersion, Table};
+use gogate_control::records::{RecordTable, RecordValue};
 
 use crate::{
     call::{invocation::Invocation, query::TIMEOUT_DEFAULT},
@@ -17,6 +18,21 @@ use crate::{
 const MESSAGE_BYTES_MAX: usize = 2048;
 
 const KEY_PREFIX: &str = "message/";
+
+const MESSAGES: RecordTable<Message> = RecordTable::new(Table::VersionNotes);
+
+/// A message, which is stored as plain text.
+struct Message(String);
+
+impl RecordValue for Message {
+    fn encode(&self) -> Vec<u8> {
+        self.0.as_bytes().to_vec()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        Some(Self(String::from_utf8_lossy(bytes).into_owned()))
+    }
+}
 
 /// Runs `change`, and stores `message` with the version that it creates.
 pub(crate) async fn with_message(
@@ -51,12 +67,12 @@ pub(crate) async fn with_message(
 /// Returns the message of a version, or an empty string.
 pub(super) fn message_of(state: &State, version: &StoredVersion) -> String {
     let (records, prefix) = (state.records(), time_prefix(version));
+    let read = |format| MESSAGES.get(records, &key(version, format)).ok().flatten();
     let of_older_format = || {
-        records.iter(Table::VersionNotes).find(|(key, _)| key.starts_with(&prefix))?;
-        records.get(Table::VersionNotes, &key(version, 0))
+        MESSAGES.undecoded(records, &prefix).next()?;
+        read(0)
     };
-    let record = records.get(Table::VersionNotes, &key(version, state.format())).or_else(of_older_format);
-    record.map(|record| String::from_utf8_lossy(&record.value).into_owned()).unwrap_or_default()
+    read(state.format()).or_else(of_older_format).map(|message| message.value.0).unwrap_or_default()
 }
 
 fn time_prefix(version: &StoredVersion) -> String {
@@ -78,12 +94,12 @@ async fn store(context: &Context, number: u64, message: &str) {
         let versions = || state.documents().history().chain(state.documents().stored_staged());
         let kept: BTreeSet<_> = versions().map(|version| time_prefix(version)).collect();
         let is_kept = |key: &str| kept.contains(key.trim_end_matches(|character| character != '/'));
-        let keys = state.records().iter(Table::VersionNotes).map(|(key, _)| &**key);
-        let obsolete = keys.filter(|key| key.starts_with(KEY_PREFIX) && !is_kept(key));
+        let keys = MESSAGES.undecoded(state.records(), KEY_PREFIX).map(|(key, _)| &**key);
+        let obsolete = keys.filter(|key| !is_kept(key));
         let new =
             versions().find(|version| version.version == number).map(|version| key(version, state.format()));
-        let new = new.map(|key| RecordWrite::put(Table::VersionNotes, key, message.to_owned()));
-        obsolete.map(|key| RecordWrite::remove(Table::VersionNotes, key)).chain(new).collect()
+        let new = new.map(|key| MESSAGES.put(key, &Message(message.to_owned())));
+        obsolete.map(|key| MESSAGES.remove(key)).chain(new).collect()
     });
     // The document is applied already, so a lost message must not make the call fail.
     if let Err(error) = context.cluster.write_records(writes, TIMEOUT_DEFAULT).await {

@@ -84,7 +84,12 @@ pub(crate) async fn back_up(
             break (backup, sites);
         }
     };
-    let manifests: Vec<_> = sites.values().flat_map(SiteRecord::published_manifests).collect();
+    if let Some(record) = sites.unreadable.values().next() {
+        return Err(ApiError::Refused(format!(
+            "{record}, so a backup would lack the files of that site: use another node, or delete the site"
+        )));
+    }
+    let manifests: Vec<_> = sites.readable.values().flat_map(SiteRecord::published_manifests).collect();
     let timeout = time_left(deadline);
     let pack = context.sites.store.run(move |store| {
         let contents = store.reserve_for_backup(&manifests, timeout)?;

@@ -119,12 +119,9 @@ impl LabelCatalog {
             cluster.read(|state| (state.sealed().revision(), self.changed_label_secret_names(state)));
         let mut has_later_record = false;
         for name in names {
-            let loaded = records::load_label_set(secrets, &name);
-            if loaded.is_none() && secrets.revision(&name).is_some() {
-                return Err(secrets
-                    .problem()
-                    .unwrap_or_else(|| "labels of a newer gogate cannot be read".into()));
-            }
+            let loaded = records::load_label_set(secrets, &name).map_err(|_| {
+                secrets.problem().unwrap_or_else(|| "labels of a newer gogate cannot be read".into())
+            })?;
             has_later_record |= loaded.as_ref().is_some_and(|(own, _)| *own > revision);
             self.update_label_set(name, loaded, changed);
         }

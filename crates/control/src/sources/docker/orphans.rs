@@ -157,7 +157,7 @@ impl OrphanCleaner {
 async fn mark_unused_labels_absent(secrets: &Secrets, engine: &str, living: &[Arc<Instance>]) {
     let services: BTreeSet<&str> = living.iter().map(|instance| &*instance.name).collect();
     for (name, _) in secrets.names(&records::label_secret_name(engine, "")) {
-        let Some((revision, record)) = records::load_label_set(secrets, &name) else { continue };
+        let Ok(Some((revision, record))) = records::load_label_set(secrets, &name) else { continue };
         let labels = &record.labels;
         let is_used =
             labels.services.keys().any(|own| services.contains(names::http_service_name(own).as_str()))

@@ -7,7 +7,10 @@ use gogate_config::sha256_hex;
 use serde::{Deserialize, Serialize};
 
 use super::labels::Labels;
-use crate::secrets::Secrets;
+use crate::{
+    records::{RecordValue, Unreadable},
+    secrets::Secrets,
+};
 
 pub(super) const SECRET_NAME_PREFIX: &str = "docker/";
 
@@ -57,11 +60,9 @@ pub(super) fn split_record_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix(SECRET_NAME_PREFIX)?.split_once('/')
 }
 
-/// Loads a stored set of container labels with its revision. Returns `None` if it is missing or this node
-/// cannot decode it.
-pub(super) fn load_label_set(secrets: &Secrets, name: &str) -> Option<(u64, Record)> {
-    let (revision, json) = secrets.get(name)?;
-    Some((revision, serde_json::from_slice(&json).ok()?))
+/// Loads a stored set of container labels with its revision. Returns `None` if it is missing.
+pub(super) fn load_label_set(secrets: &Secrets, name: &str) -> Result<Option<(u64, Record)>, Unreadable> {
+    Ok(secrets.read::<Record>(name)?.map(|stored| (stored.revision, stored.value)))
 }
 
 /// Stores a set of container labels by compare-and-swap on `revision`, where 0 means that the set must not be
@@ -72,24 +73,21 @@ pub(super) async fn store_label_set(
     record: &Record,
     revision: u64,
 ) -> Result<(), String> {
-    let json = serde_json::to_vec(record).expect("labels serialize to JSON because all map keys are strings");
-    secrets.put_transient(name, &json, Some(revision)).await.map(drop).map_err(|error| error.to_string())
+    secrets
+        .put_transient(name, &record.encode(), Some(revision))
+        .await
+        .map(drop)
+        .map_err(|error| error.to_string())
 }
 
 /// Returns the latest revision of the stored container labels for which the leader has confirmed that their
-/// routes are active.
+/// routes are active. An unreadable value confirms nothing, and the leader's next confirmation replaces it.
 pub(super) fn load_label_revision_of_active_routes(secrets: &Secrets) -> u64 {
-    secrets
-        .get(APPLIED_LABEL_REVISION_SECRET_NAME)
-        .and_then(|(_, json)| serde_json::from_slice(&json).ok())
-        .unwrap_or(0)
+    secrets.read::<u64>(APPLIED_LABEL_REVISION_SECRET_NAME).ok().flatten().map_or(0, |stored| stored.value)
 }
 
 /// Confirms to all nodes that the active routes reflect the container labels up to `revision`. Returns
 /// `false` if the write failed or its outcome is unknown.
 pub(super) async fn store_label_revision_of_active_routes(secrets: &Secrets, revision: u64) -> bool {
-    secrets
-        .put_transient(APPLIED_LABEL_REVISION_SECRET_NAME, revision.to_string().as_bytes(), None)
-        .await
-        .is_ok()
+    secrets.put_transient(APPLIED_LABEL_REVISION_SECRET_NAME, &revision.encode(), None).await.is_ok()
 }

@@ -17,6 +17,12 @@ pub struct EndedSessions {
 }
 
 impl EndedSessions {
+    /// Returns the list that ends every session whose login was before the Unix time `login_ms`.
+    #[must_use]
+    pub fn all_before(login_ms: u64) -> Self {
+        Self { cutoff: SessionId { login_ms, ..SessionId::default() }, ..Self::default() }
+    }
+
     pub(super) fn contains(&self, id: &SessionId) -> bool {
         *id <= self.cutoff || self.ids.contains(id)
     }

@@ -2,17 +2,16 @@
 
 use std::{
     cell::LazyCell,
-    collections::{BTreeMap, HashSet},
+    collections::HashSet,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use gogate_config::{
     document::{Action, Document, FileSource, Files, is_servable_path},
     problem::shown,
 };
-use gogate_control::{change::Versions, sites::record::SiteRecord};
+use gogate_control::{change::Versions, sites::record::SiteRecords};
 
 use crate::{auth::Caller, error::ApiError};
 
@@ -29,13 +28,18 @@ pub(super) fn check(
     versions: &Versions,
     document: &Document,
     roots: &[PathBuf],
-    sites: &BTreeMap<Arc<str>, SiteRecord>,
+    sites: &SiteRecords,
 ) -> Result<(), ApiError> {
     let old = LazyCell::new(|| {
         let routes = versions.before().into_iter().flat_map(file_routes);
         routes.map(|(route, files)| (route, &files.source, &files.link_targets)).collect::<HashSet<_>>()
     });
-    let is_foreign = |site: &SiteRecord| caller.part_grant().is_some_and(|grant| grant.name != site.part);
+    let is_foreign = |name: &str| {
+        caller.part_grant().is_some_and(|grant| {
+            sites.unreadable.contains_key(name)
+                || sites.readable.get(name).is_some_and(|site| grant.name != site.part)
+        })
+    };
     for (route, files) in file_routes(document) {
         let reason = match &files.source {
             source if old.contains(&(route, source, &files.link_targets)) => continue,
@@ -45,9 +49,7 @@ pub(super) fn check(
             FileSource::Root(root) if !is_below_allowed_root(root, roots) => {
                 "only the role admin may set a `root` outside of `files.roots` in the node file"
             }
-            FileSource::Site(name) if sites.get(name.as_str()).is_some_and(is_foreign) => {
-                "it belongs to another part"
-            }
+            FileSource::Site(name) if is_foreign(name.as_str()) => "it belongs to another part",
             FileSource::Root(_) | FileSource::Site(_) => continue,
         };
         let source = shown(&files.source.to_string());
