@@ -12,6 +12,7 @@ pub(crate) mod trial_options;
 use std::{borrow::Cow, pin::Pin, time::Duration};
 
 use bytes::Bytes;
+use gogate_api::Operation;
 use gogate_config::{percent::decode_strict, tokens::Role};
 use http::{Method, request::Parts};
 use prost::Message;
@@ -36,8 +37,11 @@ pub(crate) const CONSUMERS_TAG: &str = "consumers";
 /// The OpenAPI tag of the calls for bans. `admin.change_rate` does not limit them, because an attack causes many bans at once.
 pub(crate) const BANS_TAG: &str = "bans";
 
+pub(crate) const INDEX_HEADERS: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
+pub(crate) const UNREACHED_HEADERS: &[(&str, &str)] = &[("X-Gogate-Unreached", "Unreached")];
+
 /// An operation of the admin API, with its route, required role, handlers and OpenAPI description.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub struct Call {
     /// The HTTP method. A `GET` call also accepts `HEAD`.
     pub method: &'static str,
@@ -57,10 +61,17 @@ pub struct Call {
     pub(crate) parameters: &'static [Parameter],
     pub(crate) body: Option<RequestBody>,
     pub(crate) responses: &'static [SuccessResponse],
+    /// The schema of the body of each successful response.
+    pub(crate) response_schema: SchemaFn,
     /// Error statuses to document in addition to those implied by the role, method, parameters and body.
     pub(crate) errors: &'static [u16],
     /// Heartbeats are excluded from the audit log, because they are frequent and rarely change anything.
     is_heartbeat: bool,
+    is_audited_read: bool,
+    is_node_local: bool,
+    is_served_while_behind: bool,
+    is_reviewable: bool,
+    is_part_checked_by_handler: bool,
 }
 
 /// The OpenAPI description of a successful response.
@@ -70,7 +81,6 @@ pub(crate) struct SuccessResponse {
     pub(crate) description: &'static str,
     /// The content types. The list is empty if the response has no body.
     pub(crate) content_types: &'static [&'static str],
-    pub(crate) schema: SchemaFn,
     /// Pairs of a header name and the name of its OpenAPI component.
     pub(crate) headers: &'static [(&'static str, &'static str)],
 }
@@ -87,7 +97,7 @@ pub(crate) struct RequestBody {
 }
 
 /// The gRPC method of a call.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Rpc {
     /// The gRPC method's name as `Service/Method`, followed by any aliases that earlier releases used.
     pub(crate) names: &'static [&'static str],
@@ -122,50 +132,34 @@ pub(crate) struct GrpcRequest<'a> {
     pub(crate) message: Bytes,
 }
 
+/// Declares a `GET` call of Consul's API, which has no operation in `gogate_api`.
 pub(crate) const fn get(path: &'static str, role: Option<Role>, handler: Handler) -> Call {
-    Call::new("GET", path, role, handler)
+    Call::at("GET", path, role, handler)
 }
 
-pub(crate) const fn post(path: &'static str, role: Option<Role>, handler: Handler) -> Call {
-    Call::new("POST", path, role, handler)
-}
-
+/// Declares a `PUT` call of Consul's API, which has no operation in `gogate_api`.
 pub(crate) const fn put(path: &'static str, role: Option<Role>, handler: Handler) -> Call {
-    Call::new("PUT", path, role, handler)
+    Call::at("PUT", path, role, handler)
 }
 
-pub(crate) const fn patch(path: &'static str, role: Option<Role>, handler: Handler) -> Call {
-    Call::new("PATCH", path, role, handler)
-}
-
-pub(crate) const fn delete(path: &'static str, role: Option<Role>, handler: Handler) -> Call {
-    Call::new("DELETE", path, role, handler)
-}
-
-pub(crate) const fn json_success<T: JsonSchema>(status: u16, description: &'static str) -> SuccessResponse {
-    success_with_content_types::<T>(status, description, &["application/json"])
+pub(crate) const fn json_success(status: u16, description: &'static str) -> SuccessResponse {
+    success_with_content_types(status, description, &["application/json"])
 }
 
 pub(crate) const fn text_success(status: u16, description: &'static str) -> SuccessResponse {
-    success_with_content_types::<String>(status, description, &["text/plain"])
+    success_with_content_types(status, description, &["text/plain"])
 }
 
 pub(crate) const fn empty_success(status: u16, description: &'static str) -> SuccessResponse {
-    success_with_content_types::<()>(status, description, &[])
+    success_with_content_types(status, description, &[])
 }
 
-pub(crate) const fn success_with_content_types<T: JsonSchema>(
+pub(crate) const fn success_with_content_types(
     status: u16,
     description: &'static str,
     content_types: &'static [&'static str],
 ) -> SuccessResponse {
-    SuccessResponse {
-        status,
-        description,
-        content_types,
-        schema: SchemaGenerator::subschema_for::<T>,
-        headers: &[],
-    }
+    SuccessResponse { status, description, content_types, headers: &[] }
 }
 
 /// Describes a required JSON body.
@@ -179,7 +173,18 @@ fn path_segments(path: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Call {
-    const fn new(method: &'static str, path: &'static str, role: Option<Role>, handler: Handler) -> Self {
+    pub(crate) const fn new<R: JsonSchema, const N: usize>(
+        operation: Operation<R, N>,
+        role: Option<Role>,
+        handler: Handler,
+    ) -> Self {
+        Self {
+            response_schema: SchemaGenerator::subschema_for::<R>,
+            ..Self::at(operation.method, operation.path, role, handler)
+        }
+    }
+
+    const fn at(method: &'static str, path: &'static str, role: Option<Role>, handler: Handler) -> Self {
         Self {
             method,
             path,
@@ -193,8 +198,14 @@ impl Call {
             parameters: &[],
             body: None,
             responses: &[],
+            response_schema: SchemaGenerator::subschema_for::<()>,
             errors: &[],
             is_heartbeat: false,
+            is_audited_read: false,
+            is_node_local: false,
+            is_served_while_behind: false,
+            is_reviewable: false,
+            is_part_checked_by_handler: false,
         }
     }
 
@@ -226,6 +237,31 @@ impl Call {
         Self { is_heartbeat: true, ..self }
     }
 
+    /// Writes the call to the audit log although it changes nothing.
+    pub(crate) const fn audited(self) -> Self {
+        Self { is_audited_read: true, ..self }
+    }
+
+    /// Declares that the call concerns only this node, although its path is below `/v1/`.
+    pub(crate) const fn about_this_node(self) -> Self {
+        Self { is_node_local: true, ..self }
+    }
+
+    /// Lets a node serve the call before it has caught up with its cluster.
+    pub(crate) const fn served_while_behind(self) -> Self {
+        Self { is_served_while_behind: true, ..self }
+    }
+
+    /// Lets a caller who may only read make the call as a dry run. The handler must check the role.
+    pub(crate) const fn reviewable(self) -> Self {
+        Self { is_reviewable: true, ..self }
+    }
+
+    /// Admits tokens that may change only one named part of the document. The handler must check the part.
+    pub(crate) const fn handler_checks_part(self) -> Self {
+        Self { is_part_checked_by_handler: true, ..self }
+    }
+
     pub(crate) const fn grpc(self, names: &'static [&'static str], handler: GrpcHandler) -> Self {
         Self { grpc: Some(Rpc { names, handler }), ..self }
     }
@@ -247,16 +283,13 @@ impl Call {
     /// backup.
     pub(crate) fn is_audited(&self) -> bool {
         let is_change = self.method != "GET" && !self.is_heartbeat && self.role.is_some();
-        is_change || self.path == "/v1/cluster/backup"
+        is_change || self.is_audited_read
     }
 
     /// Returns whether this call counts against the rate limit `admin.change_rate`. That applies to
     /// configuration and cluster changes, except for draining a node.
     pub(crate) fn is_rate_limited(&self) -> bool {
-        self.method != "GET"
-            && self.role >= Some(Role::Write)
-            && self.tag != BANS_TAG
-            && self.path != "/v1/node/drain"
+        self.method != "GET" && self.role >= Some(Role::Write) && self.tag != BANS_TAG && !self.is_node_local
     }
 
     /// Returns whether this may be a dry run by a caller who can only read. The handler must then check the role
@@ -264,7 +297,7 @@ impl Call {
     pub(crate) fn is_review(&self, caller: &Caller, head: &Parts) -> bool {
         let has_flag =
             || Query::new(head.uri.query(), self.parameters).and_then(|query| query.flag("dry_run"));
-        ["applyDocument", "patchDocument", "applyPart"].contains(&self.id)
+        self.is_reviewable
             && (Role::Read..Role::Write).contains(&caller.role())
             && (is_grpc(head) || has_flag() == Ok(true))
     }
@@ -278,12 +311,9 @@ impl Call {
                 Err(caller
                     .permission_denied_error(&format!("{method} {path} requires the role {}", role.word())))
             }
-            // Some tokens may change only one named part of the configuration. Let them call these paths,
-            // whose handlers check the part's name. The next arm denies them every other write.
-            _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
-            // The handlers of sites check the part to which a site belongs.
-            _ if self.tag == "sites" => Ok(()),
-            _ if *path == "/v1/config/confirm" || path.starts_with("/v1/canaries/") => Ok(()),
+            // Some tokens may change only one named part of the configuration. The next arm denies them every
+            // write whose handler does not check the part.
+            _ if self.is_part_checked_by_handler => Ok(()),
             Some(role) if *role != Role::Read => caller.check_may_change_part(None),
             _ => Ok(()),
         }
@@ -292,15 +322,13 @@ impl Call {
     /// Returns whether the call concerns only this node. A removed node refuses all other calls, because its
     /// cluster state is stale and the client should try another node.
     pub(crate) fn is_about_this_node(&self) -> bool {
-        !self.path.starts_with("/v1/") || self.path == "/v1/node/drain"
+        !self.path.starts_with("/v1/") || self.is_node_local
     }
 
     /// Returns whether the call is served only by a node that has caught up with its cluster. The exceptions let an
     /// operator inspect the node and repair the membership.
     pub(crate) fn needs_current_state(&self) -> bool {
-        !self.is_about_this_node()
-            && !["/v1/cluster", "/v1/cluster/transfer-leader"].contains(&self.path)
-            && !self.path.starts_with("/v1/cluster/members")
+        !self.is_about_this_node() && !self.is_served_while_behind
     }
 
     pub(crate) async fn handle(

@@ -4,7 +4,8 @@
 //! A call takes these steps:
 //! 1. [`server::connection`] accepts the connection, and [`server::calls`] finds the call in the table of all calls.
 //! 2. [`auth`] identifies the caller. The body is read only if the caller's role permits the call.
-//! 3. An adapter decodes the HTTP request or the gRPC message, and passes typed values to a function in `handlers`.
+//! 3. An adapter decodes the HTTP request or the gRPC message, and passes typed values to a handler. Each resource has
+//!    one module in `resources`, with its calls, adapters and handlers.
 //! 4. The handler reads the replicated state or proposes a command, through the components in [`context::Context`].
 //!
 //! [`consul`] translates Consul's calls for the same handlers, and [`console`] embeds the files of the web console.

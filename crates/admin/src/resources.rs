@@ -1,16 +1,41 @@
-//! The handlers of the admin API, one file for each resource.
+//! The resources of the admin API. Each module has the declarations, the adapters and the handlers of one resource.
+//!
+//! A module lists its calls in `CALLS`. Each call adds a role, handlers and documentation to an operation of
+//! `gogate_api`, which defines the method, the path and the type of the response.
+//!
+//! A call that has a gRPC method needs two adapters. Each adapter decodes the request of its protocol, passes typed
+//! values to the shared handler, and encodes the result. The handler of an HTTP-only call needs no adapter.
 
-pub(crate) mod budgets;
-pub(crate) mod cache;
-pub(crate) mod certificates;
-pub(crate) mod cluster;
+mod budgets;
+mod cache;
+mod certificates;
+mod cluster;
 pub(crate) mod common;
-pub(crate) mod config;
-pub(crate) mod consumers;
+mod config;
+mod consumers;
 pub(crate) mod login;
 pub(crate) mod node;
-pub(crate) mod rollouts;
-pub(crate) mod secrets;
+mod rollouts;
+mod secrets;
 pub(crate) mod services;
-pub(crate) mod sites;
-pub(crate) mod traffic;
+mod sites;
+mod traffic;
+
+use crate::call::Call;
+
+/// The calls of each resource, in the order in which `GET /` lists them.
+pub(crate) const RESOURCES: &[&[Call]] = &[
+    node::CALLS,
+    login::CALLS,
+    services::CALLS,
+    config::CALLS,
+    rollouts::CALLS,
+    secrets::CALLS,
+    consumers::CALLS,
+    budgets::CALLS,
+    certificates::CALLS,
+    cache::CALLS,
+    sites::CALLS,
+    traffic::CALLS,
+    cluster::CALLS,
+];

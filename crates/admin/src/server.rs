@@ -1,18 +1,12 @@
-//! The admin API's server: connections, routing, and the adapters of both protocols.
+//! The admin API's server: connections, routing and authorization, for HTTP and for gRPC.
 //!
 //! A request's body is not read until `auth` has identified the caller and checked the caller's role.
 
 pub mod calls;
 pub mod connection;
-mod consumers;
-mod grpc_adapters;
 mod grpc_calls;
 mod grpc_standard;
-mod http_adapters;
 pub mod openapi;
-mod rollout_calls;
-mod secret_adapters;
-mod site_adapters;
 mod slot;
 
 use gogate_telemetry::metrics;
@@ -36,7 +30,7 @@ use crate::{
     consul::api as consul,
     resources::{
         login,
-        node::{console, health},
+        node::{READINESS_PARAMETERS, console, health},
     },
 };
 
@@ -96,7 +90,7 @@ fn respond_during_startup(
         _ if is_grpc => grpc::error_response(&starting),
         "/livez" => text(StatusCode::OK, "ok\n"),
         "/readyz" | "/health" => {
-            let query = Query::new(received.head.uri.query(), calls::READINESS_PARAMETERS);
+            let query = Query::new(received.head.uri.query(), READINESS_PARAMETERS);
             let is_verbose = query.and_then(|query| query.flag("verbose")).unwrap_or(false);
             health::not_ready_during_startup(&start.waits_for.borrow(), is_verbose)
         }

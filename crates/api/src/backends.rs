@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::macros::responses;
+use crate::{macros::responses, operation::Operation};
+
+pub const LIST: Operation<Backends> = Operation::new("GET", "/v1/backends");
+pub const ENDPOINT_USE: Operation<EndpointUse> = Operation::new("GET", "/v1/backends/use");
 
 responses! {
     pub struct Backends {

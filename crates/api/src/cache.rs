@@ -1,6 +1,11 @@
 //! Purging the response cache: `/v1/cache/purge`.
 
-use crate::macros::{requests, responses};
+use crate::{
+    macros::{requests, responses},
+    operation::Operation,
+};
+
+pub const PURGE: Operation<CachePurgeResult> = Operation::new("POST", "/v1/cache/purge");
 
 requests! {
     /// The cached responses to remove. Exactly one field must be set.

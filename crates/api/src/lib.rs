@@ -1,4 +1,5 @@
-//! The request and response bodies of the admin API, shared by its handlers, its gRPC service and the command line.
+//! The operations of the admin API and their request and response bodies, shared by its handlers, its gRPC service and
+//! the command line. Each resource has a module that begins with its [`Operation`]s.
 //!
 //! The schemas of the OpenAPI document are generated from these types, and the doc comments become their descriptions.
 //! To add a field to a request or a response, add it here and, if the type names a gRPC message, to `control.proto`.
@@ -12,28 +13,29 @@
     reason = "a field whose name explains it needs no description in the OpenAPI document"
 )]
 
-mod backends;
-mod bans;
-mod budgets;
-mod cache;
-mod certificates;
-mod cluster;
-mod config;
-mod consumers;
+pub mod backends;
+pub mod bans;
+pub mod budgets;
+pub mod cache;
+pub mod certificates;
+pub mod cluster;
+pub mod config;
+pub mod consumers;
 mod json;
-mod login;
+pub mod login;
 mod macros;
-mod node;
+pub mod node;
+mod operation;
 mod problem;
 mod proto;
 pub mod request;
-mod rollouts;
-mod routes;
+pub mod rollouts;
+pub mod routes;
 pub mod schema;
-mod secrets;
-mod services;
-mod sites;
-mod traffic;
+pub mod secrets;
+pub mod services;
+pub mod sites;
+pub mod traffic;
 
 pub use self::{
     backends::{Backends, Endpoint, EndpointState, EndpointUse, NodeEndpointUse, Service, StateGroup},
@@ -63,6 +65,7 @@ pub use self::{
         Bytes, Caller, Drain, NodeBackends, NodeEndpoint, NodeEndpointStats, NodeLatencies, NodeService,
         NodeServiceStats, NodeStats, NodeTotals, Pool,
     },
+    operation::Operation,
     problem::{InputProblem, Problem},
     proto::{FromProto, IntoProto},
     rollouts::{

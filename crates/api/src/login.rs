@@ -1,6 +1,15 @@
 //! Single sign-on to the admin API.
 
-use crate::macros::{requests, responses};
+use crate::{
+    macros::{requests, responses},
+    operation::Operation,
+};
+
+pub const OPTIONS: Operation<LoginOptions> = Operation::new("GET", "/v1/login");
+pub const BEGIN: Operation<LoginRedirect> = Operation::new("POST", "/v1/login");
+pub const FINISH: Operation<LoginSession> = Operation::new("POST", "/v1/login/finish");
+pub const REFRESH: Operation<LoginSession> = Operation::new("POST", "/v1/login/refresh");
+pub const END: Operation<()> = Operation::new("POST", "/v1/login/end");
 
 requests! {
     /// The provider's response to a login.

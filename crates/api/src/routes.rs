@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::macros::responses;
+use crate::{macros::responses, operation::Operation};
+
+pub const LIST: Operation<Routes> = Operation::new("GET", "/v1/routes");
+pub const EXPLAIN: Operation<Explanation> = Operation::new("GET", "/v1/explain");
 
 responses! {
     pub struct Routes {

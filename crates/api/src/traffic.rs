@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::{macros::responses, schema::Codes};
+use crate::{macros::responses, operation::Operation, schema::Codes};
+
+pub const STATS: Operation<Stats> = Operation::new("GET", "/v1/stats");
+pub const HISTORY: Operation<StatsHistory> = Operation::new("GET", "/v1/stats/history");
+pub const FAILURES: Operation<Failures> = Operation::new("GET", "/v1/failures");
 
 responses! {
     pub struct Stats {

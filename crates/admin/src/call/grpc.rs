@@ -2,7 +2,7 @@
 //!
 //! Every message has a size limit, and every response ends with a status.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use gogate_cluster::state::{Hold, Instance};
@@ -11,11 +11,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request::Part
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
+use serde::Serialize;
 use tonic::Code;
 
 use crate::{
     error::ApiError,
-    response::{Body, Response},
+    response::{Body, Response, json_bytes},
 };
 
 /// Size in bytes at which a status message is truncated. Clients accept 8 KiB of
@@ -151,6 +152,41 @@ pub(crate) fn instance_to_proto(instance: &Instance, expires_in_ms: Option<u64>)
         held_back: held
             .map(|Hold { reason, until_ms }| v1::HeldBack { reason: reason.word().into(), until_ms }),
     }
+}
+
+/// Returns the bytes that identify a request for its idempotency key. They must remain JSON with sorted keys, so that a
+/// node of another release recognizes a retry.
+pub(crate) fn idempotency_fingerprint(request: &impl Serialize) -> Vec<u8> {
+    json_bytes(&serde_json::json!(request))
+}
+
+/// Returns `None` for an empty string, which is how proto3 represents an absent string.
+pub(crate) fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+pub(crate) fn check_size(text: &str, limit: usize) -> Result<&[u8], ApiError> {
+    if text.len() > limit { Err(ApiError::TooLarge { limit }) } else { Ok(text.as_bytes()) }
+}
+
+/// Rejects a number above `i64::MAX`, as the HTTP API does.
+pub(crate) fn check_fits_i64(name: &str, number: Option<u64>) -> Result<Option<u64>, ApiError> {
+    check_at_most(name, number, i64::MAX as u128)
+}
+
+pub(crate) fn bounded_duration_from_ms(
+    name: &str,
+    ms: Option<u64>,
+    max: Duration,
+) -> Result<Option<Duration>, ApiError> {
+    Ok(check_at_most(name, ms, max.as_millis())?.map(Duration::from_millis))
+}
+
+fn check_at_most(name: &str, number: Option<u64>, max: u128) -> Result<Option<u64>, ApiError> {
+    if number.is_some_and(|number| u128::from(number) > max) {
+        return Err(ApiError::Malformed(format!("`{name}` must be at most {max}")));
+    }
+    Ok(number)
 }
 
 #[cfg(test)]

@@ -28,6 +28,10 @@ const INTEGER_SCHEMA: &str = r#"{ "type": "integer", "format": "int64", "minimum
 const BOOLEAN_SCHEMA: &str = r#"{ "type": "boolean" }"#;
 const DURATION_SCHEMA: &str = r##"{ "$ref": "#/components/schemas/Duration" }"##;
 
+/// The schema of the name of a part, a service or a secret.
+pub(crate) const NAME_SCHEMA: &str =
+    r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#;
+
 pub(crate) const TIMEOUT_PARAMETER: Parameter =
     duration_parameter("timeout", "How long the call may take, 60s at most.")
         .with_schema(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);

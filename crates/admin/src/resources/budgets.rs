@@ -4,12 +4,27 @@
 
 use std::time::Duration;
 
-use gogate_api as api;
+use gogate_api::{self as api, IntoProto};
 use gogate_cluster::{BudgetReport, Member};
-use gogate_config::document::{BudgetKey, OnPartition};
+use gogate_config::{
+    document::{BudgetKey, OnPartition},
+    tokens::Role::Read,
+};
+use gogate_proto::v1;
 use gogate_proxy::ClusterBudget;
 
-use crate::{call::invocation::Invocation, error::ApiError};
+use super::common::ok_json;
+use crate::{
+    call::{
+        Call, GrpcRequest, Request,
+        grpc::unary_reply,
+        invocation::Invocation,
+        json_success,
+        query::{STALE_READ_PARAMETER, TIMEOUT_PARAMETER, path_parameter},
+    },
+    error::ApiError,
+    response::Response,
+};
 
 /// Timeout for querying a node's rate limit usage.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -17,14 +32,46 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 static ZERO_USAGE_REPORT: BudgetReport =
     BudgetReport { name: String::new(), part: 0, wanted: 0, admitted: 0, refused: 0, floor_ms: None };
 
+pub(super) const CALLS: &[Call] = &[
+    Call::new(api::budgets::LIST, Some(Read), |call| Box::pin(http_list(call)))
+        .named("budgets", "listBudgets", "The cluster-wide budgets")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "With each node's share.")])
+        .grpc(&["Budgets/List"], |call| Box::pin(grpc_list(call))),
+    Call::new(api::budgets::GET, Some(Read), |call| Box::pin(http_get(call)))
+        .named("budgets", "getBudget", "One budget")
+        .with_parameters(&[path_parameter("name", ""), STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "With each node's share.")])
+        .with_error_statuses(&[404])
+        .grpc(&["Budgets/Get"], |call| Box::pin(grpc_get(call))),
+];
+
+async fn http_list(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&list(request.invocation).await)
+}
+
+async fn grpc_list(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListBudgetsRequest {} = request.decode_message()?;
+    Ok(unary_reply(&v1::ListBudgetsReply { budgets: list(request.into_invocation()).await.into_proto() }))
+}
+
+async fn http_get(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&get(request.invocation, &request.path_parameter()?).await?)
+}
+
+async fn grpc_get(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::GetBudgetRequest { id } = request.decode_message()?;
+    Ok(unary_reply(&get(request.invocation_for_resource(&id)?, &id).await?.into_proto()))
+}
+
 /// Handles `GET /v1/budgets`, which lists the cluster-wide rate limits and their usage.
-pub(crate) async fn list(call: Invocation<'_>) -> Vec<api::Budget> {
+async fn list(call: Invocation<'_>) -> Vec<api::Budget> {
     let all = call.context.proxy.table().cluster_budgets().clone();
     query_rate_limit_usage(call, all.all()).await
 }
 
 /// Handles `GET /v1/budgets/{name}`, which returns one cluster-wide rate limit and its usage.
-pub(crate) async fn get(call: Invocation<'_>, name: &str) -> Result<api::Budget, ApiError> {
+async fn get(call: Invocation<'_>, name: &str) -> Result<api::Budget, ApiError> {
     let budget = call.context.proxy.table().cluster_budgets().get(name).cloned().ok_or_else(|| {
         ApiError::NotFound(format!(
             "no route uses a cluster-wide budget `{}`: GET /v1/budgets lists them",

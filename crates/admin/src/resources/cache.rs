@@ -1,21 +1,54 @@
 //! `/v1/cache/purge`: removes cached responses on all nodes.
 
-use gogate_api as api;
-use gogate_config::Problem;
+use gogate_api::{self as api, FromProto, IntoProto};
+use gogate_config::{Problem, tokens::Role::Write};
 use gogate_control::cache_purges::purge_all_nodes;
 use gogate_proxy::Purge;
+use http::StatusCode;
 
 use crate::{
-    call::{audit::AuditSubject, body::Fields, invocation::Invocation, query::time_left},
+    call::{
+        Call, GrpcRequest, Request, UNREACHED_HEADERS,
+        audit::AuditSubject,
+        body::{Fields, read_body},
+        grpc::unary_reply,
+        invocation::Invocation,
+        json_request_body, json_success,
+        query::{TIMEOUT_PARAMETER, time_left},
+    },
     error::ApiError,
-    response::{Response, with_unreached_header},
+    response::{Response, json, with_unreached_header},
 };
 
 /// Maximum size of a request body, which leaves space for the longest cached URL with JSON escapes.
-pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
+const BODY_BYTES_MAX: usize = 16 << 10;
+
+pub(super) const CALLS: &[Call] =
+    &[Call::new(api::cache::PURGE, Some(Write), |call| Box::pin(http_purge(call)))
+        .named("traffic", "purgeCache", "Remove cached responses on all nodes")
+        .with_description("A purge covers all variants, both schemes, and responses that are being fetched.")
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::CachePurge>())
+        .with_responses(&[
+            json_success(200, "Every live node has removed the responses.").with_headers(UNREACHED_HEADERS)
+        ])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Cache/Purge"], |call| Box::pin(grpc_purge(call)))];
+
+async fn http_purge(request: Request<'_>) -> Result<Response, ApiError> {
+    let body = read_body(request.body, BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let (selection, fields) = Fields::from_json(&body)?;
+    purge(request.invocation, selection, fields, |result| json(StatusCode::OK, &result)).await
+}
+
+async fn grpc_purge(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let selection = api::CachePurge::from_proto(request.decode_message()?);
+    purge(request.into_invocation(), selection, Fields::default(), |result| unary_reply(&result.into_proto()))
+        .await
+}
 
 /// `POST /v1/cache/purge`. `encode` builds the response of the caller's protocol.
-pub(crate) async fn purge(
+async fn purge(
     call: Invocation<'_>,
     request: api::CachePurge,
     fields: Fields,

@@ -5,18 +5,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use gogate_api as api;
+use gogate_api::{self as api, FromProto, IntoProto};
 use gogate_cluster::CertificateReport;
 use gogate_config::{
     Problem, check,
     document::{Acme, Certificate},
     problem::shown,
+    tokens::Role::{Admin, Read, Write},
 };
 use gogate_control::{
     certificates::{self, ImportError, Progress, Renewing},
     document_memory,
     secrets::SecretError,
 };
+use gogate_proto::v1;
 use gogate_telemetry::clock::wall_clock_s;
 use http::StatusCode;
 use tokio::{
@@ -24,12 +26,16 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::common::time::rfc3339;
+use super::common::{ok_json, time::rfc3339};
 use crate::{
     call::{
-        Request,
+        Call, GrpcRequest, Request,
         body::{parse_request, read_body},
+        grpc::unary_reply,
         invocation::Invocation,
+        json_request_body, json_success,
+        query::{STALE_READ_PARAMETER, TIMEOUT_PARAMETER, path_parameter},
+        text_success,
     },
     context::Context,
     error::ApiError,
@@ -44,10 +50,112 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a JSON body with a certificate and its key.
-pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
+const BODY_BYTES_MAX: usize = 64 << 10;
+
+pub(super) const CALLS: &[Call] = &[
+    Call::new(api::certificates::LIST, Some(Read), |call| Box::pin(http_list(call)))
+        .named("certificates", "listCertificates", "The certificates of the gateway document")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "With their state on each node.")])
+        .with_error_statuses(&[422])
+        .grpc(&["Certificates/List"], |call| Box::pin(grpc_list(call))),
+    Call::new(api::certificates::IMPORT, Some(Write), |call| Box::pin(import(call)))
+        .named(
+            "certificates",
+            "importCertificate",
+            "Take over a certificate, to be served and renewed instead of ordered",
+        )
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::CertificateWithKey>())
+        .with_responses(&[json_success(200, "The certificate is stored encrypted.")])
+        .with_error_statuses(&[422, 504]),
+    Call::new(api::certificates::RENEW, Some(Write), |call| Box::pin(http_renew(call)))
+        .named("certificates", "renewCertificate", "Order a certificate anew")
+        .with_description(
+            "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
+             504, the cluster goes on trying.",
+        )
+        .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "Every node that responds serves the new one.")])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_renew(call))),
+    Call::new(api::certificates::EXPORT, Some(Admin), |call| Box::pin(http_export(call)))
+        .named("certificates", "exportCertificate", "Export an ACME certificate with its private key")
+        .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "The current certificate.")])
+        .with_error_statuses(&[404, 409])
+        .grpc(&["Certificates/Export"], |call| Box::pin(grpc_export(call))),
+    Call::new(api::certificates::LIST_ACCOUNTS, Some(Read), |call| Box::pin(http_list_accounts(call)))
+        .named("certificates", "listAcmeAccounts", "The cluster's accounts at CAs")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "Without private keys.")])
+        .grpc(&["Certificates/ListAccounts"], |call| Box::pin(grpc_list_accounts(call))),
+    Call::new(api::certificates::IMPORT_ACCOUNT, Some(Admin), |call| Box::pin(http_import_account(call)))
+        .named("certificates", "importAcmeAccount", "Use an existing account at a CA")
+        .with_description("The node looks up the key at the CA. `timeout` is 60s by default.")
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::AcmeAccountKey>())
+        .with_responses(&[json_success(200, "Later orders use this account.")])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Certificates/ImportAccount"], |call| Box::pin(grpc_import_account(call))),
+    Call::new(api::certificates::INTERNAL_CA, Some(Read), |call| Box::pin(get_internal_ca_root(call)))
+        .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[text_success(200, "In PEM, for clients to trust.")])
+        .with_error_statuses(&[404]),
+];
+
+async fn http_list(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&list(request.invocation).await?)
+}
+
+async fn grpc_list(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListCertificatesRequest {} = request.decode_message()?;
+    let certificates = list(request.into_invocation()).await?.into_proto();
+    Ok(unary_reply(&v1::ListCertificatesReply { certificates }))
+}
+
+async fn http_renew(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&renew(request.invocation, request.path_parameter()?.into_owned()).await?)
+}
+
+async fn grpc_renew(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::RenewCertificateRequest { name } = request.decode_message()?;
+    Ok(unary_reply(&renew(request.invocation_for_resource(&name)?, name).await?.into_proto()))
+}
+
+async fn http_export(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&export(request.invocation, &request.path_parameter()?).await?)
+}
+
+async fn grpc_export(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ExportCertificateRequest { name } = request.decode_message()?;
+    Ok(unary_reply(&export(request.invocation_for_resource(&name)?, &name).await?.into_proto()))
+}
+
+async fn http_list_accounts(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&list_accounts(request.invocation).await?)
+}
+
+async fn grpc_list_accounts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListAcmeAccountsRequest {} = request.decode_message()?;
+    let accounts = list_accounts(request.into_invocation()).await?.into_proto();
+    Ok(unary_reply(&v1::ListAcmeAccountsReply { accounts }))
+}
+
+async fn http_import_account(request: Request<'_>) -> Result<Response, ApiError> {
+    let body = read_body(request.body, BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let api::AcmeAccountKey { certificate, key } = parse_request(&body)?;
+    ok_json(&import_account(request.invocation, &certificate, &key).await?)
+}
+
+async fn grpc_import_account(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let api::AcmeAccountKey { certificate, key } = FromProto::from_proto(request.decode_message()?);
+    Ok(unary_reply(&import_account(request.into_invocation(), &certificate, &key).await?.into_proto()))
+}
 
 /// `GET /v1/certificates`
-pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, ApiError> {
+async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, ApiError> {
     Ok(certificate_states(
         call.context,
         declared_certificates(call.context).await?,
@@ -57,7 +165,7 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, 
 }
 
 /// `POST /v1/certificates`
-pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
+async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
     let api::CertificateWithKey { cert: chain, key } =
         parse_request(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?)?;
     context.cluster.linearizable(query.timeout()?).await?;
@@ -78,7 +186,7 @@ fn certificate_not_found(name: &str) -> ApiError {
 }
 
 /// `POST /v1/certificates/{name}/renew`
-pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Certificate, ApiError> {
+async fn renew(call: Invocation<'_>, name: String) -> Result<api::Certificate, ApiError> {
     let (context, deadline) =
         (call.context, Instant::now() + call.requested_timeout.unwrap_or(RENEW_TIMEOUT));
     context.cluster.linearizable(call.timeout()).await?;
@@ -118,7 +226,7 @@ pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Cer
 }
 
 /// `POST /v1/certificates/{name}/export`
-pub(crate) async fn export(call: Invocation<'_>, name: &str) -> Result<api::ExportedCertificate, ApiError> {
+async fn export(call: Invocation<'_>, name: &str) -> Result<api::ExportedCertificate, ApiError> {
     call.context.cluster.linearizable(call.timeout()).await?;
     acme_settings(call.context, name)?;
     let (cert, key) = call.context.certificates.export(name).ok_or_else(|| {
@@ -130,13 +238,13 @@ pub(crate) async fn export(call: Invocation<'_>, name: &str) -> Result<api::Expo
 }
 
 /// `GET /v1/acme-accounts`
-pub(crate) async fn list_accounts(call: Invocation<'_>) -> Result<Vec<api::AcmeAccount>, ApiError> {
+async fn list_accounts(call: Invocation<'_>) -> Result<Vec<api::AcmeAccount>, ApiError> {
     call.ensure_consistent().await?;
     Ok(certificates::list_accounts(&call.context.secrets))
 }
 
 /// `POST /v1/acme-accounts`
-pub(crate) async fn import_account(
+async fn import_account(
     call: Invocation<'_>,
     certificate: &str,
     key: &str,
@@ -168,7 +276,7 @@ fn import_error(error: ImportError) -> ApiError {
 }
 
 /// `GET /v1/internal-ca`
-pub(crate) async fn get_internal_ca_root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+async fn get_internal_ca_root(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
     let root = context.certificates.root().ok_or_else(|| {
         let detail = "the cluster has no CA of its own yet: it is made a few seconds after the document first has a certificate with `directory: internal`";
         ApiError::NotFound(detail.into())

@@ -10,26 +10,53 @@ use super::common::time::rfc3339;
 use crate::{
     auth::login::{AdminLogin, session_ended_error},
     call::{
-        Request,
+        Call, Request,
         audit::AuditSubject,
         body::{parse_request, read_body},
+        empty_success, json_request_body, json_success,
     },
     context::Context,
     error::ApiError,
     response::{self, Response},
 };
 
-pub(crate) const PATH_PREFIX: &str = "/v1/login";
+pub(crate) const PATH_PREFIX: &str = api::login::OPTIONS.path;
 const BODY_BYTES_MAX: usize = 32 << 10;
 
+pub(super) const CALLS: &[Call] = &[
+    Call::new(api::login::OPTIONS, None, |call| Box::pin(options(call)))
+        .named("node", "getLoginOptions", "Whether this node offers single sign-on")
+        .with_responses(&[json_success(200, "The settings.")])
+        .with_error_statuses(&[503]),
+    Call::new(api::login::BEGIN, None, |call| Box::pin(begin(call)))
+        .named("node", "beginLogin", "Begin a login with OpenID Connect")
+        .with_responses(&[json_success(200, "The login continues at the provider.")])
+        .with_error_statuses(&[404, 503]),
+    Call::new(api::login::FINISH, None, |call| Box::pin(finish(call)))
+        .named("node", "finishLogin", "Exchange the provider's response for a session")
+        .with_body(json_request_body::<api::LoginCallback>())
+        .with_responses(&[json_success(200, "The new session.")])
+        .with_error_statuses(&[403, 404, 503]),
+    Call::new(api::login::REFRESH, None, |call| Box::pin(refresh(call)))
+        .named("node", "refreshLogin", "Replace the expired token of a session")
+        .with_body(json_request_body::<api::SessionToken>())
+        .with_responses(&[json_success(200, "The session with a valid token.")])
+        .with_error_statuses(&[401, 404, 503]),
+    Call::new(api::login::END, None, |call| Box::pin(end(call)))
+        .named("node", "endLogin", "End a session on all nodes")
+        .with_body(json_request_body::<api::SessionToken>())
+        .with_responses(&[empty_success(204, "The session has ended.")])
+        .with_error_statuses(&[401, 404, 503]),
+];
+
 /// `GET /v1/login`
-pub(crate) async fn options(request: Request<'_>) -> Result<Response, ApiError> {
+async fn options(request: Request<'_>) -> Result<Response, ApiError> {
     let console_url = request.context.login.as_ref().map(|login| login.settings.console_url.text.clone());
     Ok(uncached_json(&api::LoginOptions { console_url }))
 }
 
 /// `POST /v1/login`
-pub(crate) async fn begin(request: Request<'_>) -> Result<Response, ApiError> {
+async fn begin(request: Request<'_>) -> Result<Response, ApiError> {
     let login = configured_login(request.context)?;
     let fail = |error| report(login, &error);
     let key = login.sessions.require_key().await.map_err(fail)?;
@@ -39,7 +66,7 @@ pub(crate) async fn begin(request: Request<'_>) -> Result<Response, ApiError> {
 }
 
 /// `POST /v1/login/finish`
-pub(crate) async fn finish(request: Request<'_>) -> Result<Response, ApiError> {
+async fn finish(request: Request<'_>) -> Result<Response, ApiError> {
     let login = configured_login(request.context)?;
     let api::LoginCallback { pending, query } = read_request(request).await?;
     let fail = |error| report(login, &error);
@@ -56,7 +83,7 @@ pub(crate) async fn finish(request: Request<'_>) -> Result<Response, ApiError> {
 }
 
 /// `POST /v1/login/refresh`
-pub(crate) async fn refresh(request: Request<'_>) -> Result<Response, ApiError> {
+async fn refresh(request: Request<'_>) -> Result<Response, ApiError> {
     let (login, token) = read_token(request).await?;
     let mut session = login.open_session(token.as_bytes())?;
     if session.expires_ms() <= wall_clock_ms() {
@@ -66,7 +93,7 @@ pub(crate) async fn refresh(request: Request<'_>) -> Result<Response, ApiError> 
 }
 
 /// `POST /v1/login/end`
-pub(crate) async fn end(request: Request<'_>) -> Result<Response, ApiError> {
+async fn end(request: Request<'_>) -> Result<Response, ApiError> {
     let (login, token) = read_token(request).await?;
     // A session that this node's settings refuse is ended too, because other nodes may still accept it.
     let session =

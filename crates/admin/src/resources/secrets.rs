@@ -2,42 +2,141 @@
 
 use std::sync::Arc;
 
-use gogate_api as api;
+use gogate_api::{self as api, IntoProto};
 use gogate_cluster::state::{Outcome, RELEASES_SINCE};
 use gogate_config::{
     Problem, check, check_name,
     document::{Secret, SecretReference},
     problem::shown,
     references::{SECRET_BYTES_MAX, parse_secret_value},
+    tokens::Role::{Admin, Read},
 };
-use gogate_control::secrets::{
-    SecretError,
-    stored::{ENFORCEMENT_TOPIC, STORED_SECRETS_SINCE, SecretDescription, StoredSecret, StoredSecrets},
+use gogate_control::{
+    document_memory,
+    rollouts::secret_watches,
+    secrets::{
+        SecretError,
+        stored::{ENFORCEMENT_TOPIC, STORED_SECRETS_SINCE, SecretDescription, StoredSecret, StoredSecrets},
+    },
 };
-use gogate_control::{document_memory, rollouts::secret_watches};
+use gogate_proto::v1;
 use gogate_telemetry::clock::wall_clock_ms;
+use http::StatusCode;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    common::{required_format::require_format, state_growth::check_state_growth, time::rfc3339},
+    common::{
+        outcome_to_error, required_format::require_format, state_growth::check_state_growth, time::rfc3339,
+    },
     config::secret_use,
-    services::registry::outcome_to_error,
 };
 use crate::{
-    call::{invocation::Invocation, query::time_left},
+    call::{
+        Call, GrpcRequest, Request, RequestBody, UNREACHED_HEADERS,
+        body::read_body,
+        empty_success,
+        grpc::unary_reply,
+        invocation::Invocation,
+        json_request_body, json_success,
+        query::{
+            NAME_SCHEMA, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, path_parameter,
+            string_parameter, time_left,
+        },
+        trial_options::WATCH,
+    },
     context::Context,
     error::ApiError,
+    response::{Response, json, no_content, with_unreached_header},
     work::{run_on_blocking_thread, run_with_memory},
 };
 
 /// Leaves room for carriage returns, which are not stored.
-pub(crate) const BODY_BYTES_MAX: usize = 2 * SECRET_BYTES_MAX;
+const BODY_BYTES_MAX: usize = 2 * SECRET_BYTES_MAX;
 
 /// Leaves most of the encrypted store to certificates.
 const SECRETS_MAX: usize = 16_000;
 
+const SECRET_NAME: Parameter =
+    path_parameter("name", "The name, as in `${secret:NAME}`.").with_schema(NAME_SCHEMA);
+
+pub(super) const CALLS: &[Call] = &[
+    Call::new(api::secrets::LIST, Some(Read), |call| Box::pin(http_list(call)))
+        .named("config", "listSecrets", "The stored secrets, without their values")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(200, "Sorted by name.")])
+        .grpc(&["Secrets/List"], |call| Box::pin(grpc_list(call))),
+    Call::new(api::secrets::SET, Some(Admin), |call| Box::pin(http_put(call)))
+        .named("config", "setSecret", "Store or rotate a secret")
+        .with_description("The body is the value. A value that the current document cannot use is refused.")
+        .with_parameters(&[
+            SECRET_NAME,
+            string_parameter("part", "The part whose tokens may use it. Empty for none, absent to keep it."),
+            WATCH,
+            TIMEOUT_PARAMETER,
+        ])
+        .with_body(RequestBody { content_types: &["text/plain"], ..json_request_body::<String>() })
+        .with_responses(&[
+            json_success(200, "Every live node uses the value.").with_headers(UNREACHED_HEADERS)
+        ])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Secrets/Set"], |call| Box::pin(grpc_put(call))),
+    Call::new(api::secrets::UNDO, Some(Admin), |call| Box::pin(http_undo(call)))
+        .named("config", "undoSecret", "Restore the value that the last rotation has replaced")
+        .with_description("It works once for each rotation, within a day.")
+        .with_parameters(&[SECRET_NAME, TIMEOUT_PARAMETER])
+        .with_responses(&[
+            json_success(200, "Every live node uses the restored value.").with_headers(UNREACHED_HEADERS)
+        ])
+        .with_error_statuses(&[404, 409, 422, 504]),
+    Call::new(api::secrets::DELETE, Some(Admin), |call| Box::pin(http_delete(call)))
+        .named("config", "deleteSecret", "Delete a secret that is not in use")
+        .with_parameters(&[SECRET_NAME, TIMEOUT_PARAMETER])
+        .with_responses(&[empty_success(204, "The secret is deleted.")])
+        .with_error_statuses(&[404, 409, 504])
+        .grpc(&["Secrets/Delete"], |call| Box::pin(grpc_delete(call))),
+];
+
+async fn http_list(request: Request<'_>) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &list(request.invocation).await?))
+}
+
+async fn grpc_list(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListSecretsRequest { stale } = request.decode_message()?;
+    let secrets = list(request.into_invocation().with_stale(stale)).await?.into_proto();
+    Ok(unary_reply(&v1::ListSecretsReply { secrets }))
+}
+
+async fn http_put(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, name, part) = (request.invocation, request.path_parameter()?, request.query.get("part")?);
+    let body = read_body(request.body, BODY_BYTES_MAX, call.deadline).await?;
+    let (secret, unreached) = put(call, &name, part.as_deref(), &body).await?;
+    Ok(with_unreached_header(json(StatusCode::OK, &secret), &unreached))
+}
+
+async fn grpc_put(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::SetSecretRequest { name, value, part } = request.decode_message()?;
+    let call = request.invocation_for_resource(&name)?;
+    let (secret, unreached) = put(call, &name, part.as_deref(), value.as_bytes()).await?;
+    Ok(with_unreached_header(unary_reply(&secret.into_proto()), &unreached))
+}
+
+async fn http_undo(request: Request<'_>) -> Result<Response, ApiError> {
+    let (secret, unreached) = undo(request.invocation, &request.path_parameter()?).await?;
+    Ok(with_unreached_header(json(StatusCode::OK, &secret), &unreached))
+}
+
+async fn http_delete(request: Request<'_>) -> Result<Response, ApiError> {
+    delete(request.invocation, &request.path_parameter()?).await.map(|()| no_content())
+}
+
+async fn grpc_delete(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DeleteSecretRequest { name } = request.decode_message()?;
+    delete(request.invocation_for_resource(&name)?, &name).await?;
+    Ok(unary_reply(&v1::DeleteSecretReply {}))
+}
+
 /// `GET /v1/secrets`
-pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::StoredSecret>, ApiError> {
+async fn list(call: Invocation<'_>) -> Result<Vec<api::StoredSecret>, ApiError> {
     call.ensure_consistent().await?;
     let (store, references) = (call.context.stored_secrets(), references_in_use(call.context).await?);
     let listed = run_on_blocking_thread("the secrets could not be read", move || {
@@ -49,7 +148,7 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::StoredSecret>,
 
 /// `PUT /v1/secrets/{name}`. Without `part`, the secret keeps its part, and an empty `part` removes it. Also returns
 /// the nodes that did not confirm that they use the value.
-pub(crate) async fn put(
+async fn put(
     call: Invocation<'_>,
     name: &str,
     part: Option<&str>,
@@ -124,10 +223,7 @@ async fn prepare_rotation(
 }
 
 /// `POST /v1/secrets/{name}/undo`. Also returns the nodes that did not confirm that they use the restored value.
-pub(crate) async fn undo(
-    call: Invocation<'_>,
-    name: &str,
-) -> Result<(api::StoredSecret, Vec<String>), ApiError> {
+async fn undo(call: Invocation<'_>, name: &str) -> Result<(api::StoredSecret, Vec<String>), ApiError> {
     call.ensure_consistent().await?;
     let (context, store) = (call.context, call.context.stored_secrets());
     store.get(name).map_err(ApiError::NotFound)?;
@@ -144,7 +240,7 @@ pub(crate) async fn undo(
 }
 
 /// `DELETE /v1/secrets/{name}`
-pub(crate) async fn delete(call: Invocation<'_>, name: &str) -> Result<(), ApiError> {
+async fn delete(call: Invocation<'_>, name: &str) -> Result<(), ApiError> {
     call.ensure_consistent().await?;
     let store = call.context.stored_secrets();
     if !store.names().iter().any(|stored| stored == name) {

@@ -4,12 +4,13 @@ pub(crate) mod contents;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use gogate_api as api;
+use gogate_api::{self as api, IntoProto, schema::Binary};
 use gogate_cluster::state::Table;
 use gogate_config::{
     Problem, check, check_name,
     document::{Action, DEFAULT_PART, FileSource, Files},
     problem::shown,
+    tokens::Role::{Read, Write},
 };
 use gogate_control::{
     document_memory,
@@ -20,6 +21,7 @@ use gogate_control::{
     },
     state_memory,
 };
+use gogate_proto::v1;
 use gogate_site::{
     manifest::{Manifest, decode_submitted},
     pack::SITE_PACK_BYTES_MAX,
@@ -32,7 +34,18 @@ use http::StatusCode;
 use self::contents::{receive_pack, store_error};
 use super::common::{state_growth::check_state_growth, time::rfc3339};
 use crate::{
-    call::{Request, body::read_body, invocation::Invocation, query::time_left},
+    call::{
+        Call, GrpcRequest, Request, RequestBody, UNREACHED_HEADERS,
+        body::read_body,
+        empty_success,
+        grpc::unary_reply,
+        invocation::Invocation,
+        json_request_body, json_success,
+        query::{
+            Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, boolean_parameter, integer_parameter,
+            path_parameter, string_parameter, time_left,
+        },
+    },
     error::ApiError,
     response::{Response, json, no_content, with_unreached_header},
     work::run_with_memory,
@@ -43,8 +56,107 @@ const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const PARSED_MANIFEST_FACTOR: usize = 4;
 const SITES_MAX: usize = 256;
 
+const SITE_NAME: Parameter = path_parameter("name", "The name of the site.");
+const SITE_PART: Parameter = string_parameter(
+    "part",
+    "The part to which the site belongs; by default its present part, or the token's.",
+);
+
+pub(super) const CALLS: &[Call] = &[
+    Call::new(api::sites::LIST, Some(Read), |call| Box::pin(http_list(call)))
+        .named("sites", "listSites", "The published sites")
+        .with_parameters(&[
+            boolean_parameter("progress", "List the nodes that still copy an unfinished publication."),
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
+        ])
+        .with_responses(&[json_success(200, "The sites, sorted by name.")])
+        .grpc(&["Sites/List"], |call| Box::pin(grpc_list(call))),
+    Call::new(api::sites::FIND_MISSING, Some(Write), |call| Box::pin(find_missing(call)))
+        .handler_checks_part()
+        .named("sites", "findMissingContents", "Find the files of a site that this node lacks")
+        .with_parameters(&[SITE_NAME, SITE_PART, TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::SiteManifest>())
+        .with_responses(&[json_success(200, "The contents to upload.")])
+        .with_error_statuses(&[409, 422]),
+    Call::new(api::sites::UPLOAD, Some(Write), |call| Box::pin(upload(call)))
+        .handler_checks_part()
+        .named("sites", "uploadContents", "Upload files of a site to this node")
+        .with_description("Send each file as its SHA-256 (32 bytes), size (8 bytes, big-endian) and content.")
+        .with_parameters(&[SITE_NAME, TIMEOUT_PARAMETER])
+        .with_body(RequestBody {
+            is_required: false,
+            content_types: &["application/octet-stream"],
+            ..json_request_body::<Binary>()
+        })
+        .with_responses(&[empty_success(204, "The files can be published at this node for an hour.")]),
+    Call::new(api::sites::PUBLISH, Some(Write), |call| Box::pin(publish(call)))
+        .handler_checks_part()
+        .named("sites", "publishSite", "Publish uploaded files as a version of a site")
+        .with_description("The call is idempotent. It fails with 412 if this node lacks a file.")
+        .with_parameters(&[SITE_NAME, SITE_PART, TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::SiteManifest>())
+        .with_responses(&[
+            json_success(200, "Every live node serves the version.").with_headers(UNREACHED_HEADERS)
+        ])
+        .with_error_statuses(&[409, 412, 422, 504]),
+    Call::new(api::sites::ROLL_BACK, Some(Write), |call| Box::pin(http_roll_back(call)))
+        .handler_checks_part()
+        .named("sites", "rollBackSite", "Return to an earlier version of a site")
+        .with_parameters(&[
+            SITE_NAME,
+            integer_parameter("version", "By default, the version that the current one replaced."),
+            TIMEOUT_PARAMETER,
+        ])
+        .with_responses(&[
+            json_success(200, "Every live node serves the version.").with_headers(UNREACHED_HEADERS)
+        ])
+        .with_error_statuses(&[404, 409, 504])
+        .grpc(&["Sites/Rollback"], |call| Box::pin(grpc_roll_back(call))),
+    Call::new(api::sites::DELETE, Some(Write), |call| Box::pin(http_delete(call)))
+        .handler_checks_part()
+        .named("sites", "deleteSite", "Delete a site that no route serves")
+        .with_parameters(&[SITE_NAME, TIMEOUT_PARAMETER])
+        .with_responses(&[empty_success(204, "The site was deleted.").with_headers(UNREACHED_HEADERS)])
+        .with_error_statuses(&[404, 409, 504])
+        .grpc(&["Sites/Delete"], |call| Box::pin(grpc_delete(call))),
+];
+
+async fn http_list(request: Request<'_>) -> Result<Response, ApiError> {
+    Ok(json(StatusCode::OK, &list(request.invocation, request.query.flag("progress")?).await?))
+}
+
+async fn grpc_list(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListSitesRequest { stale, progress } = request.decode_message()?;
+    let sites = list(request.into_invocation().with_stale(stale), progress).await?.into_proto();
+    Ok(unary_reply(&v1::ListSitesReply { sites }))
+}
+
+async fn http_roll_back(request: Request<'_>) -> Result<Response, ApiError> {
+    let (name, version) = (request.path_parameter()?, request.query.number("version")?);
+    let (site, unreached) = roll_back(request.invocation, &name, version).await?;
+    Ok(with_unreached_header(json(StatusCode::OK, &site), &unreached))
+}
+
+async fn grpc_roll_back(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::RollbackSiteRequest { name, version } = request.decode_message()?;
+    let (site, unreached) = roll_back(request.invocation_for_resource(&name)?, &name, version).await?;
+    Ok(with_unreached_header(unary_reply(&site.into_proto()), &unreached))
+}
+
+async fn http_delete(request: Request<'_>) -> Result<Response, ApiError> {
+    let unreached = delete(request.invocation, &request.path_parameter()?).await?;
+    Ok(with_unreached_header(no_content(), &unreached))
+}
+
+async fn grpc_delete(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DeleteSiteRequest { name } = request.decode_message()?;
+    let unreached = delete(request.invocation_for_resource(&name)?, &name).await?;
+    Ok(with_unreached_header(unary_reply(&v1::DeleteSiteReply {}), &unreached))
+}
+
 /// `GET /v1/sites`
-pub(crate) async fn list(call: Invocation<'_>, with_progress: bool) -> Result<Vec<api::Site>, ApiError> {
+async fn list(call: Invocation<'_>, with_progress: bool) -> Result<Vec<api::Site>, ApiError> {
     call.ensure_consistent().await?;
     let records = call.context.cluster.read(SiteRecord::read_all).readable;
     let sites = records.into_iter().map(|(name, record)| async move {
@@ -60,7 +172,7 @@ pub(crate) async fn list(call: Invocation<'_>, with_progress: bool) -> Result<Ve
 }
 
 /// `POST /v1/sites/{name}/missing`
-pub(crate) async fn find_missing(request: Request<'_>) -> Result<Response, ApiError> {
+async fn find_missing(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name, store) = (request.invocation, request.path_parameter()?, &request.context.sites.store);
     let record = record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
     let current = record.current.and_then(|number| Some(record.versions.get(&number)?.publication.manifest));
@@ -104,14 +216,14 @@ async fn hint_at_pages(
 }
 
 /// `POST /v1/sites/{name}/contents`
-pub(crate) async fn upload(mut request: Request<'_>) -> Result<Response, ApiError> {
+async fn upload(mut request: Request<'_>) -> Result<Response, ApiError> {
     writable_record(request.invocation, &request.path_parameter()?).await?;
     receive_pack(request.context, Bytes::new(), &mut request.body, SITE_PACK_BYTES_MAX).await?;
     Ok(no_content())
 }
 
 /// `PUT /v1/sites/{name}`
-pub(crate) async fn publish(request: Request<'_>) -> Result<Response, ApiError> {
+async fn publish(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name) = (request.invocation, request.path_parameter()?);
     let Invocation { context, caller, deadline, .. } = call;
     let mut record = record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
@@ -135,7 +247,7 @@ pub(crate) async fn publish(request: Request<'_>) -> Result<Response, ApiError> 
 }
 
 /// `POST /v1/sites/{name}/rollback`. Also returns the names of the nodes that did not confirm the change.
-pub(crate) async fn roll_back(
+async fn roll_back(
     call: Invocation<'_>,
     name: &str,
     version: Option<u64>,
@@ -159,7 +271,7 @@ pub(crate) async fn roll_back(
 }
 
 /// `DELETE /v1/sites/{name}`. Returns the names of the nodes that did not confirm the change.
-pub(crate) async fn delete(call: Invocation<'_>, name: &str) -> Result<Vec<String>, ApiError> {
+async fn delete(call: Invocation<'_>, name: &str) -> Result<Vec<String>, ApiError> {
     let record = read_record(call, name)
         .await?
         .unwrap_or_else(|unreadable| Some(SiteRecord::for_removal(&unreadable)));

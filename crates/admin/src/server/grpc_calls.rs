@@ -73,12 +73,13 @@ impl GrpcCall {
         let limit = match call.role {
             Some(Role::Write | Role::Admin) => DOCUMENT_MESSAGE_BYTES_MAX,
             Some(Role::Consumers) => gogate_api::IMPORT_BYTES_MAX,
-            _ if call.path == instance_sets::PATH => instance_sets::BODY_BYTES_MAX,
+            _ if call.path == gogate_api::services::REPLACE_SET.path => instance_sets::BODY_BYTES_MAX,
             _ => MESSAGE_BYTES_MAX,
         };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
         // A document stays one text when it is decoded, and its handler makes room for compiling it.
-        let is_list = call.path == instance_sets::PATH || call.role == Some(Role::Consumers);
+        let is_list =
+            call.path == gogate_api::services::REPLACE_SET.path || call.role == Some(Role::Consumers);
         let decoded_bytes = if is_list { message.len() * DECODED_LIST_FACTOR } else { 0 };
         let _memory = match Claim::is_guaranteed(decoded_bytes) {
             true => None,

@@ -153,9 +153,9 @@ fn openapi_operation(call: &Call, generator: &mut SchemaGenerator) -> Value {
         }
     }
     responses.extend(
-        call.responses
-            .iter()
-            .map(|response| (response.status.to_string(), describe_success_response(response, generator))),
+        call.responses.iter().map(|response| {
+            (response.status.to_string(), describe_success_response(call, response, generator))
+        }),
     );
     let mut operation = json!({
         "operationId": call.id, "tags": [call.tag], "summary": call.summary, "security": security, "responses": responses,
@@ -196,10 +196,14 @@ fn request_body(body: &RequestBody, generator: &mut SchemaGenerator) -> Value {
     object
 }
 
-fn describe_success_response(response: &SuccessResponse, generator: &mut SchemaGenerator) -> Value {
+fn describe_success_response(
+    call: &Call,
+    response: &SuccessResponse,
+    generator: &mut SchemaGenerator,
+) -> Value {
     let mut object = json!({ "description": response.description });
     for kind in response.content_types {
-        object["content"][kind]["schema"] = (response.schema)(generator).into();
+        object["content"][kind]["schema"] = (call.response_schema)(generator).into();
     }
     for (name, header) in response.headers {
         object["headers"][name] = component_reference("headers", header);

@@ -27,7 +27,10 @@ use crate::{
     },
     context::Context,
     error::ApiError,
-    resources::services::registry::{OwnedInstance, outcome_to_error, registration_command},
+    resources::{
+        common::outcome_to_error,
+        services::registry::{OwnedInstance, registration_command},
+    },
     response::{Response, text},
 };
 

@@ -17,7 +17,7 @@ use crate::{
     call::{invocation::Invocation, query::time_left},
     context::{Context, reload_problems},
     error::ApiError,
-    resources::services::registry::outcome_to_error,
+    resources::common::outcome_to_error,
 };
 
 /// The first and the longest interval between polls of the nodes' active versions. Most changes take only milliseconds.

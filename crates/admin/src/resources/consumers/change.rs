@@ -14,9 +14,8 @@ use crate::{
     call::{audit::AuditSubject, invocation::Invocation, once::IdempotencyKey, query::time_left},
     context::Context,
     error::ApiError,
-    resources::{
-        common::{required_format::require_format, state_growth::check_state_growth},
-        services::registry::outcome_to_error,
+    resources::common::{
+        outcome_to_error, required_format::require_format, state_growth::check_state_growth,
     },
     response::{Response, json_bytes, with_unreached_header},
 };

@@ -19,7 +19,7 @@ use crate::{
     call::{invocation::Invocation, once::IdempotencyKey, query::time_left},
     context::Context,
     error::ApiError,
-    resources::services::registry::outcome_to_error,
+    resources::common::outcome_to_error,
 };
 
 /// A listing tries to connect to at most this many promoted canaries that are down, for at most this long.

@@ -20,7 +20,7 @@ use gogate_telemetry::clock::wall_clock_ms;
 use crate::{
     call::{invocation::Invocation, once::IdempotencyKey, query::time_left, trial_options::TrialOptions},
     error::ApiError,
-    resources::{common::required_format::require_format, services::registry::outcome_to_error},
+    resources::common::{outcome_to_error, required_format::require_format},
     work::run_on_blocking_thread,
 };
 

@@ -11,10 +11,11 @@ use gogate_cluster::state::{Command, HoldReason, Outcome};
 use gogate_config::parse_duration;
 use gogate_telemetry::clock::wall_clock_ms;
 
-use super::registry::{authorize_instance_change, instance_not_found, outcome_to_error};
+use super::registry::{authorize_instance_change, instance_not_found};
 use crate::{
     call::{body::Fields, invocation::Invocation, once::IdempotencyKey, query::time_left},
     error::ApiError,
+    resources::common::outcome_to_error,
 };
 
 /// Maximum size in bytes of the body `{"for": …}`.

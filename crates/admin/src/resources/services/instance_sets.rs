@@ -7,8 +7,8 @@ use gogate_cluster::state::{Command, INSTANCE_SETS_SINCE, InstanceSet, Outcome, 
 use gogate_control::state_memory::{for_instance, for_record};
 
 use super::registry::{
-    check_may_register_address, metadata_with_zone, outcome_to_error, validate_address, validate_labels,
-    validate_service_name, validate_weight,
+    check_may_register_address, metadata_with_zone, validate_address, validate_labels, validate_service_name,
+    validate_weight,
 };
 use crate::{
     call::{
@@ -16,11 +16,11 @@ use crate::{
         query::time_left,
     },
     error::ApiError,
-    resources::common::{required_format::require_format, state_growth::check_state_growth},
+    resources::common::{
+        outcome_to_error, required_format::require_format, state_growth::check_state_growth,
+    },
     response::{Response, with_index_header},
 };
-
-pub(crate) const PATH: &str = "/v1/services/{name}/instances";
 
 /// Maximum size of a request in bytes. It keeps the command within one log entry.
 pub(crate) const BODY_BYTES_MAX: usize = 2 << 20;

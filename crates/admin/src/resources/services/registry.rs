@@ -27,7 +27,7 @@ use crate::{
     },
     context::Context,
     error::ApiError,
-    resources::common::state_growth::check_state_growth,
+    resources::common::{outcome_to_error, state_growth::check_state_growth},
     response::{Response, json, with_index_header},
     work::acquire_full_scan_permit,
 };
@@ -332,15 +332,6 @@ pub(crate) async fn authorize_instance_change(
 pub(crate) fn instance_not_found(id: &str) -> ApiError {
     let problem = format!("no instance has the id `{id}`; it may have expired or been deregistered");
     ApiError::NotFound(format!("{problem}: `gogate service list` shows those that are there"))
-}
-
-/// Converts the outcome of an unsuccessful Raft command to an API error. An outcome other than a refusal does
-/// not match the command, and indicates a bug.
-pub(crate) fn outcome_to_error(outcome: Outcome) -> ApiError {
-    match outcome {
-        Outcome::Refused(refusal) => refusal.into(),
-        other => ApiError::Unknown(format!("unexpected response from the cluster: {other:?}")),
-    }
 }
 
 /// Validates a registration and fills in its defaults. The error lists all problems, including those already in `fields`.

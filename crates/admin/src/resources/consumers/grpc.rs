@@ -4,17 +4,17 @@ use gogate_api::{self as api, FromProto, IntoProto};
 use gogate_control::watch::Form;
 use gogate_proto::v1;
 
+use super::{
+    accounts, bans, credits,
+    import::{ImportOptions, import},
+    keys,
+    snapshot::{ConsumerQuery, ConsumerSnapshot, page_size},
+    usage::UsageQuery,
+    usage_watch,
+};
 use crate::{
     call::{GrpcRequest, grpc::unary_reply},
     error::ApiError,
-    resources::consumers::{
-        accounts, bans, credits,
-        import::{ImportOptions, import},
-        keys,
-        snapshot::{ConsumerQuery, ConsumerSnapshot, page_size},
-        usage::UsageQuery,
-        usage_watch,
-    },
     response::Response,
 };
 

@@ -6,6 +6,15 @@ use gogate_control::watch::Form;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 
+use super::{
+    accounts, bans, credits,
+    export::{CsvLayout, ExportFormat, UsageExport},
+    import::{ImportOptions, import},
+    keys,
+    snapshot::{ConsumerQuery, ConsumerSnapshot},
+    usage::UsageQuery,
+    usage_watch,
+};
 use crate::{
     call::{
         Request,
@@ -13,15 +22,6 @@ use crate::{
         query::Query,
     },
     error::ApiError,
-    resources::consumers::{
-        accounts, bans, credits,
-        export::{CsvLayout, ExportFormat, UsageExport},
-        import::{ImportOptions, import},
-        keys,
-        snapshot::{ConsumerQuery, ConsumerSnapshot},
-        usage::UsageQuery,
-        usage_watch,
-    },
     response::{Response, json, no_content},
 };
 
