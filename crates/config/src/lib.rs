@@ -35,6 +35,8 @@ pub mod problem;
 pub mod references;
 pub mod rewrite_regex;
 pub mod spec;
+#[doc(hidden)]
+pub mod traefik_expression;
 pub mod url_path;
 pub mod variables;
 pub mod yaml;

@@ -2,6 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use gogate_config::{
+    Refusal,
+    traefik_expression::{self, Expression, Parser},
+};
+
 use super::{
     alternatives::flatten,
     patterns::{is_template, template_regex, whole_value_regex},
@@ -13,14 +18,6 @@ use crate::{
     paths::Path,
     values::{self, hosts_from_regex, normalize_networks, whole_path_regex},
 };
-
-const DEPTH_MAX: usize = 32;
-
-struct RuleParser<'a> {
-    rest: &'a str,
-    depth: usize,
-    note: &'a Note,
-}
 
 pub(super) fn router_condition(router: &Tree) -> Condition {
     let rule = router.get("rule");
@@ -54,9 +51,9 @@ fn without_value_regexes(condition: Condition, note: &Note) -> Condition {
 
 fn parse_as_written(rule: &str, position: &str) -> Condition {
     let note = Note::new(position, rule, "");
-    let mut parser = RuleParser { rest: rule, depth: 0, note: &note };
-    let condition = parser.parse_expression().filter(|_| parser.rest.trim().is_empty());
-    condition.unwrap_or_else(|| Condition::Unknown(note.clone()))
+    let condition =
+        traefik_expression::parse::<Condition>(rule, None, &|parser| parse_matcher(parser, &note));
+    condition.unwrap_or(Condition::Unknown(note))
 }
 
 /// Returns the hosts that a condition mentions outside of negations.
@@ -71,52 +68,28 @@ pub(super) fn named_hosts(condition: &Condition) -> Vec<String> {
     }
 }
 
-impl RuleParser<'_> {
-    fn consume_token(&mut self, token: &str) -> bool {
-        let rest = self.rest.trim_start().strip_prefix(token);
-        self.rest = rest.unwrap_or(self.rest);
-        rest.is_some()
+impl Expression for Condition {
+    fn negation(operand: Self) -> Self {
+        operand.not()
     }
 
-    /// Parses an expression such as `a && b || c`, in which `&&` binds more tightly.
-    fn parse_expression(&mut self) -> Option<Condition> {
-        let (mut any, mut all) = (Vec::new(), vec![self.parse_operand()?]);
-        loop {
-            if !self.consume_token("&&") {
-                any.push(Condition::all(std::mem::take(&mut all)));
-                if !self.consume_token("||") {
-                    return Some(Condition::Any(any));
-                }
-            }
-            all.push(self.parse_operand()?);
-        }
+    fn conjunction(operands: Vec<Self>) -> Self {
+        Self::all(operands)
     }
 
-    fn parse_operand(&mut self) -> Option<Condition> {
-        self.depth += 1;
-        let condition = if self.depth > DEPTH_MAX {
-            return None;
-        } else if self.consume_token("!") {
-            self.parse_operand()?.not()
-        } else if self.consume_token("(") {
-            self.parse_expression().filter(|_| self.consume_token(")"))?
-        } else {
-            let (name, rest) = self.rest.trim_start().split_once('(')?;
-            self.rest = rest;
-            let mut arguments = Vec::new();
-            while !self.consume_token(")") {
-                let quote = ["`", "\"", "'"].into_iter().find(|quote| self.consume_token(quote))?;
-                let (argument, rest) = self.rest.split_once(quote)?;
-                let is_raw = quote != "\"";
-                arguments.push(if is_raw { argument.into() } else { argument.replace("\\\\", "\\") });
-                self.rest = rest;
-                self.consume_token(",");
-            }
-            translate_matcher(&name.trim().to_ascii_lowercase(), &arguments, self.note)
-        };
-        self.depth -= 1;
-        Some(condition)
+    fn disjunction(operands: Vec<Self>) -> Self {
+        Self::Any(operands)
     }
+}
+
+fn parse_matcher(parser: &mut Parser<'_>, note: &Note) -> Result<Condition, Refusal> {
+    let name = parser.take_until("(")?.trim().to_ascii_lowercase();
+    let mut arguments = Vec::new();
+    while !parser.consume(")") {
+        arguments.push(parser.string(&["`", "\"", "'"])?);
+        parser.consume(",");
+    }
+    Ok(translate_matcher(&name, &arguments, note))
 }
 
 /// Translates one matcher. As in Traefik 2, several arguments are alternatives.

@@ -6,8 +6,10 @@ use std::{
 };
 
 use gogate_config::{
+    Refusal,
     document::{HostPattern, generated::StreamRoute},
     reach,
+    traefik_expression::{self, Expression, Parser},
 };
 
 use super::{
@@ -157,16 +159,52 @@ fn tcp_routes(router: &Router, surroundings: &OtherDocumentParts) -> Result<Vec<
     Ok(streams)
 }
 
+/// The server names that a rule matches, or `None` if the rule is more than a list of alternatives.
+struct ServerNames(Option<Vec<HostPattern>>);
+
+impl Expression for ServerNames {
+    fn negation(_: Self) -> Self {
+        Self(None)
+    }
+
+    fn conjunction(mut operands: Vec<Self>) -> Self {
+        operands.pop().filter(|_| operands.is_empty()).unwrap_or(Self(None))
+    }
+
+    fn disjunction(operands: Vec<Self>) -> Self {
+        let lists: Option<Vec<Vec<HostPattern>>> = operands.into_iter().map(|names| names.0).collect();
+        Self(lists.map(|lists| lists.concat()))
+    }
+}
+
 /// Parses a rule that consists of `HostSNI` alternatives. Returns `None` for any other rule.
 fn server_names(rule: &str) -> Option<Vec<HostPattern>> {
-    let mut hosts = Vec::new();
-    for matcher in rule.to_ascii_lowercase().split("||") {
-        for argument in matcher.trim().strip_prefix("hostsni(")?.strip_suffix(')')?.split(',') {
-            hosts.push(match argument.trim().trim_matches(['`', '"']) {
-                "*" => HostPattern::Any,
-                name => reach(&format!("{name}:1")).ok().map(|_| HostPattern::Exact(name.to_owned()))?,
-            });
+    traefik_expression::parse::<ServerNames>(&rule.to_ascii_lowercase(), None, &parse_host_sni).ok()?.0
+}
+
+/// Parses a `HostSNI` matcher in lower case. The quotes around a name are optional.
+fn parse_host_sni(parser: &mut Parser<'_>) -> Result<ServerNames, Refusal> {
+    parser.require("hostsni(")?;
+    let names = parser.take_until(")")?.split(',').map(|name| match name.trim().trim_matches(['`', '"']) {
+        "*" => Some(HostPattern::Any),
+        name => reach(&format!("{name}:1")).ok().map(|_| HostPattern::Exact(name.to_owned())),
+    });
+    Ok(ServerNames(names.collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tcp_rule_may_only_list_server_names() {
+        let exact = |name: &str| HostPattern::Exact(name.to_owned());
+        assert_eq!(
+            server_names("HostSNI(`A.test`, \"b.test\") || HostSNI(`*`)"),
+            Some(vec![exact("a.test"), exact("b.test"), HostPattern::Any])
+        );
+        for rule in ["!HostSNI(`a.test`)", "HostSNI(`a.test`) && HostSNI(`*`)", "ClientIP(`::1`)", ""] {
+            assert_eq!(server_names(rule), None, "{rule}");
         }
     }
-    Some(hosts)
 }
