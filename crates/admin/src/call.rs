@@ -12,7 +12,7 @@ pub(crate) mod trial_options;
 use std::{borrow::Cow, pin::Pin, time::Duration};
 
 use bytes::Bytes;
-use gogate_api::Operation;
+use gogate_api::internal::Operation;
 use gogate_config::{percent::decode_strict, tokens::Role};
 use http::{Method, request::Parts};
 use prost::Message;

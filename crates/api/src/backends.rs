@@ -2,10 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::{macros::responses, operation::Operation};
+use crate::macros::responses;
 
-pub const LIST: Operation<Backends> = Operation::new("GET", "/v1/backends");
-pub const ENDPOINT_USE: Operation<EndpointUse> = Operation::new("GET", "/v1/backends/use");
+pub mod operations {
+    use super::{Backends, EndpointUse};
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Backends> = Operation::new("GET", "/v1/backends");
+    pub const ENDPOINT_USE: Operation<EndpointUse> = Operation::new("GET", "/v1/backends/use");
+}
 
 responses! {
     pub struct Backends {

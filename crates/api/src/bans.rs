@@ -1,15 +1,16 @@
 //! Bans of clients: `/v1/bans`.
 
-use crate::{
-    consumers::ImportSummary,
-    macros::{requests, responses},
-    operation::Operation,
-};
+use crate::macros::{requests, responses};
 
-pub const LIST: Operation<Vec<Ban>> = Operation::new("GET", "/v1/bans");
-pub const ADD: Operation<Ban> = Operation::new("POST", "/v1/bans");
-pub const IMPORT: Operation<ImportSummary> = Operation::new("PATCH", "/v1/bans");
-pub const LIFT: Operation<(), 1> = Operation::new("DELETE", "/v1/bans/{id}");
+pub mod operations {
+    use super::Ban;
+    use crate::{consumers::ImportSummary, operation::Operation};
+
+    pub const LIST: Operation<Vec<Ban>> = Operation::new("GET", "/v1/bans");
+    pub const ADD: Operation<Ban> = Operation::new("POST", "/v1/bans");
+    pub const IMPORT: Operation<ImportSummary> = Operation::new("PATCH", "/v1/bans");
+    pub const LIFT: Operation<(), 1> = Operation::new("DELETE", "/v1/bans/{id}");
+}
 
 responses! {
     /// A ban. Exactly one of `network`, `consumer`, `subject` and `jwt_id` is present.

@@ -1,9 +1,14 @@
 //! Cluster-wide rate limits: `/v1/budgets`.
 
-use crate::{macros::responses, operation::Operation, schema::Id};
+use crate::{macros::responses, schema::Id};
 
-pub const LIST: Operation<Vec<Budget>> = Operation::new("GET", "/v1/budgets");
-pub const GET: Operation<Budget, 1> = Operation::new("GET", "/v1/budgets/{name}");
+pub mod operations {
+    use super::Budget;
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Vec<Budget>> = Operation::new("GET", "/v1/budgets");
+    pub const GET: Operation<Budget, 1> = Operation::new("GET", "/v1/budgets/{name}");
+}
 
 responses! {
     /// A cluster-wide rate limit.

@@ -1,11 +1,13 @@
 //! Purging the response cache: `/v1/cache/purge`.
 
-use crate::{
-    macros::{requests, responses},
-    operation::Operation,
-};
+use crate::macros::{requests, responses};
 
-pub const PURGE: Operation<CachePurgeResult> = Operation::new("POST", "/v1/cache/purge");
+pub mod operations {
+    use super::CachePurgeResult;
+    use crate::operation::Operation;
+
+    pub const PURGE: Operation<CachePurgeResult> = Operation::new("POST", "/v1/cache/purge");
+}
 
 requests! {
     /// The cached responses to remove. Exactly one field must be set.

@@ -2,19 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    macros::{requests, responses},
-    operation::Operation,
-};
+use crate::macros::{requests, responses};
 
-pub const LIST: Operation<Vec<Certificate>> = Operation::new("GET", "/v1/certificates");
-pub const IMPORT: Operation<ImportedCertificate> = Operation::new("POST", "/v1/certificates");
-pub const RENEW: Operation<Certificate, 1> = Operation::new("POST", "/v1/certificates/{name}/renew");
-pub const EXPORT: Operation<ExportedCertificate, 1> =
-    Operation::new("POST", "/v1/certificates/{name}/export");
-pub const LIST_ACCOUNTS: Operation<Vec<AcmeAccount>> = Operation::new("GET", "/v1/acme-accounts");
-pub const IMPORT_ACCOUNT: Operation<AcmeAccount> = Operation::new("POST", "/v1/acme-accounts");
-pub const INTERNAL_CA: Operation<String> = Operation::new("GET", "/v1/internal-ca");
+pub mod operations {
+    use super::{AcmeAccount, Certificate, ExportedCertificate, ImportedCertificate};
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Vec<Certificate>> = Operation::new("GET", "/v1/certificates");
+    pub const IMPORT: Operation<ImportedCertificate> = Operation::new("POST", "/v1/certificates");
+    pub const RENEW: Operation<Certificate, 1> = Operation::new("POST", "/v1/certificates/{name}/renew");
+    pub const EXPORT: Operation<ExportedCertificate, 1> =
+        Operation::new("POST", "/v1/certificates/{name}/export");
+    pub const LIST_ACCOUNTS: Operation<Vec<AcmeAccount>> = Operation::new("GET", "/v1/acme-accounts");
+    pub const IMPORT_ACCOUNT: Operation<AcmeAccount> = Operation::new("POST", "/v1/acme-accounts");
+    pub const INTERNAL_CA: Operation<String> = Operation::new("GET", "/v1/internal-ca");
+}
 
 requests! {
     /// A certificate to import.

@@ -6,22 +6,27 @@ use gogate_proto::v1;
 
 use crate::{
     macros::{requests, responses},
-    operation::Operation,
     proto::IntoProto,
-    schema::{Binary, Id},
+    schema::Id,
 };
 
-pub const STATUS: Operation<Cluster> = Operation::new("GET", "/v1/cluster");
-pub const ADD_MEMBER: Operation<Member> = Operation::new("POST", "/v1/cluster/members");
-pub const REMOVE_MEMBER: Operation<(), 1> = Operation::new("DELETE", "/v1/cluster/members/{id}");
-pub const PROMOTE_MEMBER: Operation<Member, 1> = Operation::new("POST", "/v1/cluster/members/{id}/promote");
-pub const TRANSFER_LEADER: Operation<Leader> = Operation::new("POST", "/v1/cluster/transfer-leader");
-pub const BACK_UP: Operation<Binary> = Operation::new("GET", "/v1/cluster/backup");
-pub const RESTORE: Operation<Restored> = Operation::new("POST", "/v1/cluster/restore");
-pub const RESTORE_STATUS: Operation<RestoreStatus> = Operation::new("GET", "/v1/cluster/restore");
-pub const SNAPSHOT: Operation<Snapshots> = Operation::new("POST", "/v1/cluster/snapshot");
-pub const HOLD_FORMAT: Operation<FormatHold> = Operation::new("PUT", "/v1/cluster/hold");
-pub const RELEASE_FORMAT: Operation<FormatHold> = Operation::new("DELETE", "/v1/cluster/hold");
+pub mod operations {
+    use super::{Cluster, FormatHold, Leader, Member, RestoreStatus, Restored, Snapshots};
+    use crate::{operation::Operation, schema::Binary};
+
+    pub const STATUS: Operation<Cluster> = Operation::new("GET", "/v1/cluster");
+    pub const ADD_MEMBER: Operation<Member> = Operation::new("POST", "/v1/cluster/members");
+    pub const REMOVE_MEMBER: Operation<(), 1> = Operation::new("DELETE", "/v1/cluster/members/{id}");
+    pub const PROMOTE_MEMBER: Operation<Member, 1> =
+        Operation::new("POST", "/v1/cluster/members/{id}/promote");
+    pub const TRANSFER_LEADER: Operation<Leader> = Operation::new("POST", "/v1/cluster/transfer-leader");
+    pub const BACK_UP: Operation<Binary> = Operation::new("GET", "/v1/cluster/backup");
+    pub const RESTORE: Operation<Restored> = Operation::new("POST", "/v1/cluster/restore");
+    pub const RESTORE_STATUS: Operation<RestoreStatus> = Operation::new("GET", "/v1/cluster/restore");
+    pub const SNAPSHOT: Operation<Snapshots> = Operation::new("POST", "/v1/cluster/snapshot");
+    pub const HOLD_FORMAT: Operation<FormatHold> = Operation::new("PUT", "/v1/cluster/hold");
+    pub const RELEASE_FORMAT: Operation<FormatHold> = Operation::new("DELETE", "/v1/cluster/hold");
+}
 
 requests! {
     /// A node to add to the cluster.

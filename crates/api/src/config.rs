@@ -4,24 +4,28 @@ use std::collections::BTreeMap;
 
 use crate::{
     macros::{requests, responses},
-    operation::Operation,
     rollouts::{Decision, Impact},
-    schema::{AnyObject, NAME_PATTERN},
+    schema::NAME_PATTERN,
 };
 
-pub const GET: Operation<AnyObject> = Operation::new("GET", "/v1/config");
-pub const APPLY: Operation<Applied> = Operation::new("PUT", "/v1/config");
-pub const PATCH: Operation<Applied> = Operation::new("PATCH", "/v1/config");
-pub const LIST_PARTS: Operation<Vec<NamedPart>> = Operation::new("GET", "/v1/config/parts");
-pub const GET_PART: Operation<AnyObject, 1> = Operation::new("GET", "/v1/config/parts/{part}");
-pub const APPLY_PART: Operation<Applied, 1> = Operation::new("PUT", "/v1/config/parts/{part}");
-pub const PATCH_PART: Operation<Applied, 1> = Operation::new("PATCH", "/v1/config/parts/{part}");
-pub const REMOVE_PART: Operation<Applied, 1> = Operation::new("DELETE", "/v1/config/parts/{part}");
-pub const SCHEMA: Operation<AnyObject> = Operation::new("GET", "/v1/config/schema");
-pub const LIST_VERSIONS: Operation<Vec<Version>> = Operation::new("GET", "/v1/config/versions");
-pub const DIFF: Operation<String> = Operation::new("GET", "/v1/config/diff");
-pub const STATUS: Operation<DocumentStatus> = Operation::new("GET", "/v1/config/status");
-pub const ROLL_BACK: Operation<Applied> = Operation::new("POST", "/v1/config/rollback");
+pub mod operations {
+    use super::{Applied, DocumentStatus, NamedPart, Version};
+    use crate::{operation::Operation, schema::AnyObject};
+
+    pub const GET: Operation<AnyObject> = Operation::new("GET", "/v1/config");
+    pub const APPLY: Operation<Applied> = Operation::new("PUT", "/v1/config");
+    pub const PATCH: Operation<Applied> = Operation::new("PATCH", "/v1/config");
+    pub const LIST_PARTS: Operation<Vec<NamedPart>> = Operation::new("GET", "/v1/config/parts");
+    pub const GET_PART: Operation<AnyObject, 1> = Operation::new("GET", "/v1/config/parts/{part}");
+    pub const APPLY_PART: Operation<Applied, 1> = Operation::new("PUT", "/v1/config/parts/{part}");
+    pub const PATCH_PART: Operation<Applied, 1> = Operation::new("PATCH", "/v1/config/parts/{part}");
+    pub const REMOVE_PART: Operation<Applied, 1> = Operation::new("DELETE", "/v1/config/parts/{part}");
+    pub const SCHEMA: Operation<AnyObject> = Operation::new("GET", "/v1/config/schema");
+    pub const LIST_VERSIONS: Operation<Vec<Version>> = Operation::new("GET", "/v1/config/versions");
+    pub const DIFF: Operation<String> = Operation::new("GET", "/v1/config/diff");
+    pub const STATUS: Operation<DocumentStatus> = Operation::new("GET", "/v1/config/status");
+    pub const ROLL_BACK: Operation<Applied> = Operation::new("POST", "/v1/config/rollback");
+}
 
 requests! {
     /// A request to apply an earlier version again.

@@ -6,24 +6,29 @@ use gogate_proto::v1;
 
 use crate::{
     macros::{requests, responses},
-    operation::Operation,
     proto::IntoProto,
 };
 
-pub const LIST: Operation<Vec<Consumer>> = Operation::new("GET", "/v1/consumers");
-pub const IMPORT: Operation<ImportSummary> = Operation::new("POST", "/v1/consumers");
-pub const GET: Operation<Consumer, 1> = Operation::new("GET", "/v1/consumers/{name}");
-pub const SET: Operation<Consumer, 1> = Operation::new("PUT", "/v1/consumers/{name}");
-pub const DELETE: Operation<(), 1> = Operation::new("DELETE", "/v1/consumers/{name}");
-pub const CREATE_KEY: Operation<ConsumerKey, 1> = Operation::new("POST", "/v1/consumers/{name}/keys");
-pub const REVOKE_KEY: Operation<(), 2> = Operation::new("DELETE", "/v1/consumers/{name}/keys/{id}");
-pub const UPDATE_KEY: Operation<ConsumerKey, 2> = Operation::new("PATCH", "/v1/consumers/{name}/keys/{id}");
-pub const CREDIT_USAGE: Operation<CreditResult, 2> =
-    Operation::new("PUT", "/v1/consumers/{name}/credits/{id}");
-pub const GET_USAGE: Operation<Usage, 1> = Operation::new("GET", "/v1/consumers/{name}/usage");
-pub const LIST_USAGE: Operation<Vec<Usage>> = Operation::new("GET", "/v1/usage");
-pub const WATCH_USAGE: Operation<Usage> = Operation::new("GET", "/v1/usage/watch");
-pub const LIST_PLANS: Operation<Vec<Plan>> = Operation::new("GET", "/v1/plans");
+pub mod operations {
+    use super::{Consumer, ConsumerKey, CreditResult, ImportSummary, Plan, Usage};
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Vec<Consumer>> = Operation::new("GET", "/v1/consumers");
+    pub const IMPORT: Operation<ImportSummary> = Operation::new("POST", "/v1/consumers");
+    pub const GET: Operation<Consumer, 1> = Operation::new("GET", "/v1/consumers/{name}");
+    pub const SET: Operation<Consumer, 1> = Operation::new("PUT", "/v1/consumers/{name}");
+    pub const DELETE: Operation<(), 1> = Operation::new("DELETE", "/v1/consumers/{name}");
+    pub const CREATE_KEY: Operation<ConsumerKey, 1> = Operation::new("POST", "/v1/consumers/{name}/keys");
+    pub const REVOKE_KEY: Operation<(), 2> = Operation::new("DELETE", "/v1/consumers/{name}/keys/{id}");
+    pub const UPDATE_KEY: Operation<ConsumerKey, 2> =
+        Operation::new("PATCH", "/v1/consumers/{name}/keys/{id}");
+    pub const CREDIT_USAGE: Operation<CreditResult, 2> =
+        Operation::new("PUT", "/v1/consumers/{name}/credits/{id}");
+    pub const GET_USAGE: Operation<Usage, 1> = Operation::new("GET", "/v1/consumers/{name}/usage");
+    pub const LIST_USAGE: Operation<Vec<Usage>> = Operation::new("GET", "/v1/usage");
+    pub const WATCH_USAGE: Operation<Usage> = Operation::new("GET", "/v1/usage/watch");
+    pub const LIST_PLANS: Operation<Vec<Plan>> = Operation::new("GET", "/v1/plans");
+}
 
 responses! {
     /// A customer of an API.

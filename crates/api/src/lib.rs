@@ -1,5 +1,5 @@
 //! The operations of the admin API and their request and response bodies, shared by its handlers, its gRPC service and
-//! the command line. Each resource has a module that begins with its [`Operation`]s.
+//! the command line. Each resource has a module that begins with its operations.
 //!
 //! The schemas of the OpenAPI document are generated from these types, and the doc comments become their descriptions.
 //! To add a field to a request or a response, add it here and, if the type names a gRPC message, to `control.proto`.
@@ -13,29 +13,29 @@
     reason = "a field whose name explains it needs no description in the OpenAPI document"
 )]
 
-pub mod backends;
-pub mod bans;
-pub mod budgets;
-pub mod cache;
-pub mod certificates;
-pub mod cluster;
-pub mod config;
-pub mod consumers;
+mod backends;
+mod bans;
+mod budgets;
+mod cache;
+mod certificates;
+mod cluster;
+mod config;
+mod consumers;
 mod json;
-pub mod login;
+mod login;
 mod macros;
-pub mod node;
+mod node;
 mod operation;
 mod problem;
 mod proto;
 pub mod request;
-pub mod rollouts;
-pub mod routes;
+mod rollouts;
+mod routes;
 pub mod schema;
-pub mod secrets;
-pub mod services;
-pub mod sites;
-pub mod traffic;
+mod secrets;
+mod services;
+mod sites;
+mod traffic;
 
 pub use self::{
     backends::{Backends, Endpoint, EndpointState, EndpointUse, NodeEndpointUse, Service, StateGroup},
@@ -65,7 +65,6 @@ pub use self::{
         Bytes, Caller, Drain, NodeBackends, NodeEndpoint, NodeEndpointStats, NodeLatencies, NodeService,
         NodeServiceStats, NodeStats, NodeTotals, Pool,
     },
-    operation::Operation,
     problem::{InputProblem, Problem},
     proto::{FromProto, IntoProto},
     rollouts::{
@@ -85,3 +84,16 @@ pub use self::{
         RouteHistory, RouteServiceStats, RouteStats, ServiceStats, Stats, StatsHistory, Totals,
     },
 };
+
+/// The operations of each resource. Only gogate's own crates may use them, because they change between releases.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::{
+        backends::operations as backends, bans::operations as bans, budgets::operations as budgets,
+        cache::operations as cache, certificates::operations as certificates, cluster::operations as cluster,
+        config::operations as config, consumers::operations as consumers, login::operations as login,
+        node::operations as node, operation::Operation, rollouts::operations as rollouts,
+        routes::operations as routes, secrets::operations as secrets, services::operations as services,
+        sites::operations as sites, traffic::operations as traffic,
+    };
+}

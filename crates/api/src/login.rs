@@ -1,15 +1,17 @@
 //! Single sign-on to the admin API.
 
-use crate::{
-    macros::{requests, responses},
-    operation::Operation,
-};
+use crate::macros::{requests, responses};
 
-pub const OPTIONS: Operation<LoginOptions> = Operation::new("GET", "/v1/login");
-pub const BEGIN: Operation<LoginRedirect> = Operation::new("POST", "/v1/login");
-pub const FINISH: Operation<LoginSession> = Operation::new("POST", "/v1/login/finish");
-pub const REFRESH: Operation<LoginSession> = Operation::new("POST", "/v1/login/refresh");
-pub const END: Operation<()> = Operation::new("POST", "/v1/login/end");
+pub mod operations {
+    use super::{LoginOptions, LoginRedirect, LoginSession};
+    use crate::operation::Operation;
+
+    pub const OPTIONS: Operation<LoginOptions> = Operation::new("GET", "/v1/login");
+    pub const BEGIN: Operation<LoginRedirect> = Operation::new("POST", "/v1/login");
+    pub const FINISH: Operation<LoginSession> = Operation::new("POST", "/v1/login/finish");
+    pub const REFRESH: Operation<LoginSession> = Operation::new("POST", "/v1/login/refresh");
+    pub const END: Operation<()> = Operation::new("POST", "/v1/login/end");
+}
 
 requests! {
     /// The provider's response to a login.

@@ -2,24 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
-    macros::responses,
-    operation::Operation,
-    schema::{AnyObject, Binary, Codes},
-    traffic::Connections,
-};
+use crate::{macros::responses, schema::Codes, traffic::Connections};
 
-pub const LIVENESS: Operation<String> = Operation::new("GET", "/livez");
-pub const READINESS: Operation<String> = Operation::new("GET", "/readyz");
-pub const HEALTH: Operation<String> = Operation::new("GET", "/health");
-pub const CONSOLE_FILE: Operation<Binary, 1> = Operation::new("GET", "/console/{file}");
-pub const LIST_CALLS: Operation<String> = Operation::new("GET", "/");
-pub const OPENAPI_DOCUMENT: Operation<AnyObject> = Operation::new("GET", "/openapi.json");
-pub const METRICS: Operation<String> = Operation::new("GET", "/metrics");
-pub const BACKENDS: Operation<NodeBackends> = Operation::new("GET", "/backends");
-pub const STATS: Operation<NodeStats> = Operation::new("GET", "/stats");
-pub const CALLER: Operation<Caller> = Operation::new("GET", "/v1/caller");
-pub const DRAIN: Operation<Drain> = Operation::new("POST", "/v1/node/drain");
+pub mod operations {
+    use super::{Caller, Drain, NodeBackends, NodeStats};
+    use crate::{
+        operation::Operation,
+        schema::{AnyObject, Binary},
+    };
+
+    pub const LIVENESS: Operation<String> = Operation::new("GET", "/livez");
+    pub const READINESS: Operation<String> = Operation::new("GET", "/readyz");
+    pub const HEALTH: Operation<String> = Operation::new("GET", "/health");
+    pub const CONSOLE_FILE: Operation<Binary, 1> = Operation::new("GET", "/console/{file}");
+    pub const LIST_CALLS: Operation<String> = Operation::new("GET", "/");
+    pub const OPENAPI_DOCUMENT: Operation<AnyObject> = Operation::new("GET", "/openapi.json");
+    pub const METRICS: Operation<String> = Operation::new("GET", "/metrics");
+    pub const BACKENDS: Operation<NodeBackends> = Operation::new("GET", "/backends");
+    pub const STATS: Operation<NodeStats> = Operation::new("GET", "/stats");
+    pub const CALLER: Operation<Caller> = Operation::new("GET", "/v1/caller");
+    pub const DRAIN: Operation<Drain> = Operation::new("POST", "/v1/node/drain");
+}
 
 responses! {
     /// The caller's identity.

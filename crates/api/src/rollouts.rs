@@ -1,13 +1,18 @@
 //! Impact previews, versions on trial and canaries: `?dry_run`, `/v1/rollouts` and `/v1/canaries`.
 
-use crate::{macros::responses, operation::Operation};
+use crate::macros::responses;
 
-pub const CONFIRM: Operation<Confirmation> = Operation::new("POST", "/v1/config/confirm");
-pub const GET: Operation<Rollouts> = Operation::new("GET", "/v1/rollouts");
-pub const LIST_CANARIES: Operation<Vec<Canary>> = Operation::new("GET", "/v1/canaries");
-pub const PROMOTE_CANARY: Operation<Canary, 1> = Operation::new("POST", "/v1/canaries/{route}/promote");
-pub const ABORT_CANARY: Operation<Canary, 1> = Operation::new("POST", "/v1/canaries/{route}/abort");
-pub const RETRY_CANARY: Operation<Canary, 1> = Operation::new("POST", "/v1/canaries/{route}/retry");
+pub mod operations {
+    use super::{Canary, Confirmation, Rollouts};
+    use crate::operation::Operation;
+
+    pub const CONFIRM: Operation<Confirmation> = Operation::new("POST", "/v1/config/confirm");
+    pub const GET: Operation<Rollouts> = Operation::new("GET", "/v1/rollouts");
+    pub const LIST_CANARIES: Operation<Vec<Canary>> = Operation::new("GET", "/v1/canaries");
+    pub const PROMOTE_CANARY: Operation<Canary, 1> = Operation::new("POST", "/v1/canaries/{route}/promote");
+    pub const ABORT_CANARY: Operation<Canary, 1> = Operation::new("POST", "/v1/canaries/{route}/abort");
+    pub const RETRY_CANARY: Operation<Canary, 1> = Operation::new("POST", "/v1/canaries/{route}/retry");
+}
 
 responses! {
     /// The effect that a document would have had on a sample of recent requests.

@@ -2,10 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use crate::{macros::responses, operation::Operation};
+use crate::macros::responses;
 
-pub const LIST: Operation<Routes> = Operation::new("GET", "/v1/routes");
-pub const EXPLAIN: Operation<Explanation> = Operation::new("GET", "/v1/explain");
+pub mod operations {
+    use super::{Explanation, Routes};
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Routes> = Operation::new("GET", "/v1/routes");
+    pub const EXPLAIN: Operation<Explanation> = Operation::new("GET", "/v1/explain");
+}
 
 responses! {
     pub struct Routes {

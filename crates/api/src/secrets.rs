@@ -1,11 +1,16 @@
 //! The secrets that the cluster stores: `/v1/secrets`.
 
-use crate::{macros::responses, operation::Operation};
+use crate::macros::responses;
 
-pub const LIST: Operation<Vec<StoredSecret>> = Operation::new("GET", "/v1/secrets");
-pub const SET: Operation<StoredSecret, 1> = Operation::new("PUT", "/v1/secrets/{name}");
-pub const UNDO: Operation<StoredSecret, 1> = Operation::new("POST", "/v1/secrets/{name}/undo");
-pub const DELETE: Operation<(), 1> = Operation::new("DELETE", "/v1/secrets/{name}");
+pub mod operations {
+    use super::StoredSecret;
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Vec<StoredSecret>> = Operation::new("GET", "/v1/secrets");
+    pub const SET: Operation<StoredSecret, 1> = Operation::new("PUT", "/v1/secrets/{name}");
+    pub const UNDO: Operation<StoredSecret, 1> = Operation::new("POST", "/v1/secrets/{name}/undo");
+    pub const DELETE: Operation<(), 1> = Operation::new("DELETE", "/v1/secrets/{name}");
+}
 
 responses! {
     /// The description of a stored secret. No call returns its value.

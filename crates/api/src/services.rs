@@ -6,21 +6,26 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 
 use crate::{
     macros::{requests, responses},
-    operation::Operation,
     problem::Problem,
     schema::{DURATION_PATTERN, Duration, NAME_PATTERN},
 };
 
-pub const LIST: Operation<Vec<Instance<'static>>> = Operation::new("GET", "/v1/services");
-pub const REGISTER: Operation<Instance<'static>> = Operation::new("POST", "/v1/services");
-pub const GET: Operation<Instance<'static>, 1> = Operation::new("GET", "/v1/services/{id}");
-pub const DEREGISTER: Operation<(), 1> = Operation::new("DELETE", "/v1/services/{id}");
-pub const REPLACE_SET: Operation<SetReplacement, 1> = Operation::new("PUT", "/v1/services/{name}/instances");
-pub const HEARTBEAT: Operation<Heartbeat, 1> = Operation::new("PUT", "/v1/services/{id}/heartbeat");
-pub const DISABLE: Operation<(), 1> = Operation::new("PUT", "/v1/services/{id}/disabled");
-pub const ENABLE: Operation<(), 1> = Operation::new("DELETE", "/v1/services/{id}/disabled");
-pub const EVENTS: Operation<Vec<PastEvent>> = Operation::new("GET", "/v1/events");
-pub const WATCH: Operation<Event> = Operation::new("GET", "/v1/watch");
+pub mod operations {
+    use super::{Event, Heartbeat, Instance, PastEvent, SetReplacement};
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Vec<Instance<'static>>> = Operation::new("GET", "/v1/services");
+    pub const REGISTER: Operation<Instance<'static>> = Operation::new("POST", "/v1/services");
+    pub const GET: Operation<Instance<'static>, 1> = Operation::new("GET", "/v1/services/{id}");
+    pub const DEREGISTER: Operation<(), 1> = Operation::new("DELETE", "/v1/services/{id}");
+    pub const REPLACE_SET: Operation<SetReplacement, 1> =
+        Operation::new("PUT", "/v1/services/{name}/instances");
+    pub const HEARTBEAT: Operation<Heartbeat, 1> = Operation::new("PUT", "/v1/services/{id}/heartbeat");
+    pub const DISABLE: Operation<(), 1> = Operation::new("PUT", "/v1/services/{id}/disabled");
+    pub const ENABLE: Operation<(), 1> = Operation::new("DELETE", "/v1/services/{id}/disabled");
+    pub const EVENTS: Operation<Vec<PastEvent>> = Operation::new("GET", "/v1/events");
+    pub const WATCH: Operation<Event> = Operation::new("GET", "/v1/watch");
+}
 
 /// Maximum number of instances in an [`InstanceSet`].
 pub const SET_INSTANCES_MAX: usize = 10_000;

@@ -1,16 +1,19 @@
 //! Published sites: `/v1/sites`.
 
-use crate::{
-    macros::{requests, responses},
-    operation::Operation,
-};
+use crate::macros::{requests, responses};
 
-pub const LIST: Operation<Vec<Site>> = Operation::new("GET", "/v1/sites");
-pub const FIND_MISSING: Operation<MissingContents, 1> = Operation::new("POST", "/v1/sites/{name}/missing");
-pub const UPLOAD: Operation<(), 1> = Operation::new("POST", "/v1/sites/{name}/contents");
-pub const PUBLISH: Operation<Site, 1> = Operation::new("PUT", "/v1/sites/{name}");
-pub const ROLL_BACK: Operation<Site, 1> = Operation::new("POST", "/v1/sites/{name}/rollback");
-pub const DELETE: Operation<(), 1> = Operation::new("DELETE", "/v1/sites/{name}");
+pub mod operations {
+    use super::{MissingContents, Site};
+    use crate::operation::Operation;
+
+    pub const LIST: Operation<Vec<Site>> = Operation::new("GET", "/v1/sites");
+    pub const FIND_MISSING: Operation<MissingContents, 1> =
+        Operation::new("POST", "/v1/sites/{name}/missing");
+    pub const UPLOAD: Operation<(), 1> = Operation::new("POST", "/v1/sites/{name}/contents");
+    pub const PUBLISH: Operation<Site, 1> = Operation::new("PUT", "/v1/sites/{name}");
+    pub const ROLL_BACK: Operation<Site, 1> = Operation::new("POST", "/v1/sites/{name}/rollback");
+    pub const DELETE: Operation<(), 1> = Operation::new("DELETE", "/v1/sites/{name}");
+}
 
 requests! {
     /// The files of one version of a site.

@@ -2,11 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::{macros::responses, operation::Operation, schema::Codes};
+use crate::{macros::responses, schema::Codes};
 
-pub const STATS: Operation<Stats> = Operation::new("GET", "/v1/stats");
-pub const HISTORY: Operation<StatsHistory> = Operation::new("GET", "/v1/stats/history");
-pub const FAILURES: Operation<Failures> = Operation::new("GET", "/v1/failures");
+pub mod operations {
+    use super::{Failures, Stats, StatsHistory};
+    use crate::operation::Operation;
+
+    pub const STATS: Operation<Stats> = Operation::new("GET", "/v1/stats");
+    pub const HISTORY: Operation<StatsHistory> = Operation::new("GET", "/v1/stats/history");
+    pub const FAILURES: Operation<Failures> = Operation::new("GET", "/v1/failures");
+}
 
 responses! {
     pub struct Stats {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use gogate_api::{self as api, IntoProto};
+use gogate_api::{self as api, IntoProto, internal as operations};
 use gogate_cluster::{BudgetReport, Member};
 use gogate_config::{
     document::{BudgetKey, OnPartition},
@@ -33,12 +33,12 @@ static ZERO_USAGE_REPORT: BudgetReport =
     BudgetReport { name: String::new(), part: 0, wanted: 0, admitted: 0, refused: 0, floor_ms: None };
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::budgets::LIST, Some(Read), |call| Box::pin(http_list(call)))
+    Call::new(operations::budgets::LIST, Some(Read), |call| Box::pin(http_list(call)))
         .named("budgets", "listBudgets", "The cluster-wide budgets")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With each node's share.")])
         .grpc(&["Budgets/List"], |call| Box::pin(grpc_list(call))),
-    Call::new(api::budgets::GET, Some(Read), |call| Box::pin(http_get(call)))
+    Call::new(operations::budgets::GET, Some(Read), |call| Box::pin(http_get(call)))
         .named("budgets", "getBudget", "One budget")
         .with_parameters(&[path_parameter("name", ""), STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With each node's share.")])

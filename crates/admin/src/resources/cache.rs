@@ -1,6 +1,6 @@
 //! `/v1/cache/purge`: removes cached responses on all nodes.
 
-use gogate_api::{self as api, FromProto, IntoProto};
+use gogate_api::{self as api, FromProto, IntoProto, internal as operations};
 use gogate_config::{Problem, tokens::Role::Write};
 use gogate_control::cache_purges::purge_all_nodes;
 use gogate_proxy::Purge;
@@ -24,7 +24,7 @@ use crate::{
 const BODY_BYTES_MAX: usize = 16 << 10;
 
 pub(super) const CALLS: &[Call] =
-    &[Call::new(api::cache::PURGE, Some(Write), |call| Box::pin(http_purge(call)))
+    &[Call::new(operations::cache::PURGE, Some(Write), |call| Box::pin(http_purge(call)))
         .named("traffic", "purgeCache", "Remove cached responses on all nodes")
         .with_description("A purge covers all variants, both schemes, and responses that are being fetched.")
         .with_parameters(&[TIMEOUT_PARAMETER])

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use gogate_api::{self as api, FromProto, IntoProto};
+use gogate_api::{self as api, FromProto, IntoProto, internal as operations};
 use gogate_cluster::CertificateReport;
 use gogate_config::{
     Problem, check,
@@ -53,13 +53,13 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::certificates::LIST, Some(Read), |call| Box::pin(http_list(call)))
+    Call::new(operations::certificates::LIST, Some(Read), |call| Box::pin(http_list(call)))
         .named("certificates", "listCertificates", "The certificates of the gateway document")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With their state on each node.")])
         .with_error_statuses(&[422])
         .grpc(&["Certificates/List"], |call| Box::pin(grpc_list(call))),
-    Call::new(api::certificates::IMPORT, Some(Write), |call| Box::pin(import(call)))
+    Call::new(operations::certificates::IMPORT, Some(Write), |call| Box::pin(import(call)))
         .named(
             "certificates",
             "importCertificate",
@@ -69,7 +69,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_body(json_request_body::<api::CertificateWithKey>())
         .with_responses(&[json_success(200, "The certificate is stored encrypted.")])
         .with_error_statuses(&[422, 504]),
-    Call::new(api::certificates::RENEW, Some(Write), |call| Box::pin(http_renew(call)))
+    Call::new(operations::certificates::RENEW, Some(Write), |call| Box::pin(http_renew(call)))
         .named("certificates", "renewCertificate", "Order a certificate anew")
         .with_description(
             "For those with `acme`. `timeout` is 60s by default. After 409 for a failed attempt and after \
@@ -79,26 +79,28 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "Every node that responds serves the new one.")])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_renew(call))),
-    Call::new(api::certificates::EXPORT, Some(Admin), |call| Box::pin(http_export(call)))
+    Call::new(operations::certificates::EXPORT, Some(Admin), |call| Box::pin(http_export(call)))
         .named("certificates", "exportCertificate", "Export an ACME certificate with its private key")
         .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "The current certificate.")])
         .with_error_statuses(&[404, 409])
         .grpc(&["Certificates/Export"], |call| Box::pin(grpc_export(call))),
-    Call::new(api::certificates::LIST_ACCOUNTS, Some(Read), |call| Box::pin(http_list_accounts(call)))
+    Call::new(operations::certificates::LIST_ACCOUNTS, Some(Read), |call| Box::pin(http_list_accounts(call)))
         .named("certificates", "listAcmeAccounts", "The cluster's accounts at CAs")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "Without private keys.")])
         .grpc(&["Certificates/ListAccounts"], |call| Box::pin(grpc_list_accounts(call))),
-    Call::new(api::certificates::IMPORT_ACCOUNT, Some(Admin), |call| Box::pin(http_import_account(call)))
-        .named("certificates", "importAcmeAccount", "Use an existing account at a CA")
-        .with_description("The node looks up the key at the CA. `timeout` is 60s by default.")
-        .with_parameters(&[TIMEOUT_PARAMETER])
-        .with_body(json_request_body::<api::AcmeAccountKey>())
-        .with_responses(&[json_success(200, "Later orders use this account.")])
-        .with_error_statuses(&[404, 409, 422, 504])
-        .grpc(&["Certificates/ImportAccount"], |call| Box::pin(grpc_import_account(call))),
-    Call::new(api::certificates::INTERNAL_CA, Some(Read), |call| Box::pin(get_internal_ca_root(call)))
+    Call::new(operations::certificates::IMPORT_ACCOUNT, Some(Admin), |call| {
+        Box::pin(http_import_account(call))
+    })
+    .named("certificates", "importAcmeAccount", "Use an existing account at a CA")
+    .with_description("The node looks up the key at the CA. `timeout` is 60s by default.")
+    .with_parameters(&[TIMEOUT_PARAMETER])
+    .with_body(json_request_body::<api::AcmeAccountKey>())
+    .with_responses(&[json_success(200, "Later orders use this account.")])
+    .with_error_statuses(&[404, 409, 422, 504])
+    .grpc(&["Certificates/ImportAccount"], |call| Box::pin(grpc_import_account(call))),
+    Call::new(operations::certificates::INTERNAL_CA, Some(Read), |call| Box::pin(get_internal_ca_root(call)))
         .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
         .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[text_success(200, "In PEM, for clients to trust.")])

@@ -7,7 +7,7 @@ mod restore_losses;
 mod restore_report;
 mod status;
 
-use gogate_api::{self as api, FromProto, IntoProto, schema::Binary};
+use gogate_api::{self as api, FromProto, IntoProto, internal as operations, schema::Binary};
 use gogate_cluster::state::NodeId;
 use gogate_config::tokens::Role::{Admin, Read};
 use gogate_proto::v1;
@@ -35,13 +35,13 @@ const NODE_ID: Parameter = path_parameter("id", "The node id, as in `/v1/cluster
     .with_schema(r##"{ "$ref": "#/components/schemas/Id" }"##);
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::cluster::STATUS, Some(Read), |call| Box::pin(http_status(call)))
+    Call::new(operations::cluster::STATUS, Some(Read), |call| Box::pin(http_status(call)))
         .served_while_behind()
         .named("cluster", "getCluster", "The nodes and the leader")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "The status, available even without a quorum.")])
         .grpc(&["Cluster/Status"], |call| Box::pin(grpc_status(call))),
-    Call::new(api::cluster::ADD_MEMBER, Some(Admin), |call| Box::pin(http_add_member(call)))
+    Call::new(operations::cluster::ADD_MEMBER, Some(Admin), |call| Box::pin(http_add_member(call)))
         .served_while_behind()
         .named("cluster", "addMember", "Add a node that waits to join")
         .with_parameters(&[TIMEOUT_PARAMETER])
@@ -49,21 +49,21 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(201, "The node was added.")])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Cluster/AddMember"], |call| Box::pin(grpc_add_member(call))),
-    Call::new(api::cluster::REMOVE_MEMBER, Some(Admin), |call| Box::pin(http_remove_member(call)))
+    Call::new(operations::cluster::REMOVE_MEMBER, Some(Admin), |call| Box::pin(http_remove_member(call)))
         .served_while_behind()
         .named("cluster", "removeMember", "Remove a node for good")
         .with_parameters(&[NODE_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_responses(&[empty_success(204, "The node was removed.")])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Cluster/RemoveMember"], |call| Box::pin(grpc_remove_member(call))),
-    Call::new(api::cluster::PROMOTE_MEMBER, Some(Admin), |call| Box::pin(http_promote_member(call)))
+    Call::new(operations::cluster::PROMOTE_MEMBER, Some(Admin), |call| Box::pin(http_promote_member(call)))
         .served_while_behind()
         .named("cluster", "promoteMember", "Promote a learner to voter")
         .with_parameters(&[NODE_ID, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "The node votes, or will once it has caught up.")])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Cluster/PromoteMember"], |call| Box::pin(grpc_promote_member(call))),
-    Call::new(api::cluster::TRANSFER_LEADER, Some(Admin), |call| Box::pin(http_transfer_leader(call)))
+    Call::new(operations::cluster::TRANSFER_LEADER, Some(Admin), |call| Box::pin(http_transfer_leader(call)))
         .served_while_behind()
         .named("cluster", "transferLeader", "Hand over the leadership")
         .with_parameters(&[TIMEOUT_PARAMETER])
@@ -72,7 +72,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Cluster/TransferLeader"], |call| Box::pin(grpc_transfer_leader(call))),
     // A backup requires the admin role, because it contains all secrets.
-    Call::new(api::cluster::BACK_UP, Some(Admin), |call| Box::pin(backup::backup(call)))
+    Call::new(operations::cluster::BACK_UP, Some(Admin), |call| Box::pin(backup::backup(call)))
         .audited()
         .named("cluster", "backUp", "All instances and documents as one file")
         .with_parameters(&[
@@ -91,7 +91,7 @@ pub(super) const CALLS: &[Call] = &[
             &["application/octet-stream"],
         )
         .with_headers(INDEX_HEADERS)]),
-    Call::new(api::cluster::RESTORE, Some(Admin), |call| Box::pin(backup::restore(call)))
+    Call::new(operations::cluster::RESTORE, Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup, and keep withdrawn access withdrawn")
         .with_parameters(&[
             boolean_parameter(
@@ -121,15 +121,17 @@ pub(super) const CALLS: &[Call] = &[
         })
         .with_responses(&[json_success(200, "The backup was restored.")])
         .with_error_statuses(&[409, 504]),
-    Call::new(api::cluster::RESTORE_STATUS, Some(Admin), |call| Box::pin(backup::restore_status(call)))
-        .named("cluster", "restoreStatus", "The progress of a restore that was sent to this node")
-        .with_responses(&[json_success(200, "The progress.")]),
-    Call::new(api::cluster::SNAPSHOT, Some(Admin), |call| Box::pin(http_snapshot(call)))
+    Call::new(operations::cluster::RESTORE_STATUS, Some(Admin), |call| {
+        Box::pin(backup::restore_status(call))
+    })
+    .named("cluster", "restoreStatus", "The progress of a restore that was sent to this node")
+    .with_responses(&[json_success(200, "The progress.")]),
+    Call::new(operations::cluster::SNAPSHOT, Some(Admin), |call| Box::pin(http_snapshot(call)))
         .named("cluster", "takeSnapshots", "Have every node take a snapshot")
         .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "The result for each node.")])
         .grpc(&["Cluster/Snapshot"], |call| Box::pin(grpc_snapshot(call))),
-    Call::new(api::cluster::HOLD_FORMAT, Some(Admin), |call| {
+    Call::new(operations::cluster::HOLD_FORMAT, Some(Admin), |call| {
         Box::pin(members::set_format_upgrades_suspended(call, true))
     })
     .named(
@@ -139,13 +141,13 @@ pub(super) const CALLS: &[Call] = &[
     )
     .with_parameters(&[TIMEOUT_PARAMETER])
     .with_responses(&[json_success(200, "The result on each node.")]),
-    Call::new(api::cluster::RELEASE_FORMAT, Some(Admin), |call| {
+    Call::new(operations::cluster::RELEASE_FORMAT, Some(Admin), |call| {
         Box::pin(members::set_format_upgrades_suspended(call, false))
     })
     .named("cluster", "releaseFormat", "Let the storage format rise")
     .with_parameters(&[TIMEOUT_PARAMETER])
     .with_responses(&[json_success(200, "The result on each node.")]),
-    Call::new(api::node::DRAIN, Some(Admin), |call| Box::pin(http_drain(call)))
+    Call::new(operations::node::DRAIN, Some(Admin), |call| Box::pin(http_drain(call)))
         .about_this_node()
         .named("node", "drain", "Drain this node")
         .with_description(

@@ -13,7 +13,7 @@ mod review;
 pub(crate) mod secret_use;
 mod version_messages;
 
-use gogate_api::{self as api, schema::AnyObject};
+use gogate_api::{self as api, internal as operations, schema::AnyObject};
 use gogate_config::tokens::Role::{Read, Write};
 
 use crate::call::{
@@ -56,7 +56,7 @@ const APPLY_HEADERS: &[(&str, &str)] =
     &[("ETag", "ETag"), ("X-Gogate-Version", "Version"), ("X-Gogate-Warning", "Warning")];
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::config::GET, Some(Read), |call| Box::pin(http::get_document(call)))
+    Call::new(operations::config::GET, Some(Read), |call| Box::pin(http::get_document(call)))
         .named("config", "getDocument", "The gateway document")
         .with_parameters(&[
             integer_parameter("version", "This version; the current one by default."),
@@ -72,7 +72,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404])
         .grpc(&["Config/Get"], |call| Box::pin(grpc::get_document(call))),
-    Call::new(api::config::APPLY, Some(Write), |call| Box::pin(http::apply_document(call)))
+    Call::new(operations::config::APPLY, Some(Write), |call| Box::pin(http::apply_document(call)))
         .reviewable()
         .named("config", "applyDocument", "Replace the gateway document")
         .with_description(
@@ -94,7 +94,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "Active on every reachable node.").with_headers(APPLY_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Apply"], |call| Box::pin(grpc::apply_document(call))),
-    Call::new(api::config::PATCH, Some(Write), |call| Box::pin(http::patch_document(call)))
+    Call::new(operations::config::PATCH, Some(Write), |call| Box::pin(http::patch_document(call)))
         .reviewable()
         .named("config", "patchDocument", "Change some keys of the gateway document")
         .with_description("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
@@ -113,12 +113,12 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Patch"], |call| Box::pin(grpc::patch_document(call))),
-    Call::new(api::config::LIST_PARTS, Some(Read), |call| Box::pin(http::list_config_parts(call)))
+    Call::new(operations::config::LIST_PARTS, Some(Read), |call| Box::pin(http::list_config_parts(call)))
         .named("config", "listParts", "The parts of the gateway document")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "The parts, sorted by name.")])
         .grpc(&["Config/ListParts"], |call| Box::pin(grpc::list_config_parts(call))),
-    Call::new(api::config::GET_PART, Some(Read), |call| Box::pin(http::get_config_part(call)))
+    Call::new(operations::config::GET_PART, Some(Read), |call| Box::pin(http::get_config_part(call)))
         .named("config", "getPart", "One part of the gateway document")
         .with_parameters(&[
             PART_NAME,
@@ -136,7 +136,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404])
         .grpc(&["Config/GetPart"], |call| Box::pin(grpc::get_config_part(call))),
-    Call::new(api::config::APPLY_PART, Some(Write), |call| Box::pin(http::apply_config_part(call)))
+    Call::new(operations::config::APPLY_PART, Some(Write), |call| Box::pin(http::apply_config_part(call)))
         .reviewable()
         .handler_checks_part()
         .named("config", "applyPart", "Replace one part of the gateway document")
@@ -159,7 +159,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "Active on every reachable node.").with_headers(APPLY_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc::apply_config_part(call))),
-    Call::new(api::config::PATCH_PART, Some(Write), |call| Box::pin(http::patch_config_part(call)))
+    Call::new(operations::config::PATCH_PART, Some(Write), |call| Box::pin(http::patch_config_part(call)))
         .handler_checks_part()
         .named("config", "patchPart", "Change some entries of one part")
         .with_description(
@@ -182,7 +182,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "Active on every reachable node.").with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Parts/Patch"], |call| Box::pin(grpc::patch_config_part(call))),
-    Call::new(api::config::REMOVE_PART, Some(Write), |call| Box::pin(http::remove_config_part(call)))
+    Call::new(operations::config::REMOVE_PART, Some(Write), |call| Box::pin(http::remove_config_part(call)))
         .handler_checks_part()
         .named("config", "removePart", "Remove one part of the gateway document")
         .with_parameters(&[
@@ -202,21 +202,23 @@ pub(super) const CALLS: &[Call] = &[
         )
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Config/RemovePart"], |call| Box::pin(grpc::remove_config_part(call))),
-    Call::new(api::config::SCHEMA, Some(Read), |call| Box::pin(document::schema(call)))
+    Call::new(operations::config::SCHEMA, Some(Read), |call| Box::pin(document::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
         .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[success_with_content_types(200, "Draft 2020-12.", &["application/schema+json"])]),
-    Call::new(api::config::LIST_VERSIONS, Some(Read), |call| Box::pin(http::list_config_versions(call)))
-        .named("config", "listVersions", "The versions that are kept, newest first")
-        .with_parameters(&[
-            string_parameter("part", "Only versions that changed this part."),
-            BRIEF,
-            STALE_READ_PARAMETER,
-            TIMEOUT_PARAMETER,
-        ])
-        .with_responses(&[json_success(200, "Who applied them, and when.")])
-        .grpc(&["Config/ListVersions"], |call| Box::pin(grpc::list_config_versions(call))),
-    Call::new(api::config::DIFF, Some(Read), |call| Box::pin(http::diff_config_versions(call)))
+    Call::new(operations::config::LIST_VERSIONS, Some(Read), |call| {
+        Box::pin(http::list_config_versions(call))
+    })
+    .named("config", "listVersions", "The versions that are kept, newest first")
+    .with_parameters(&[
+        string_parameter("part", "Only versions that changed this part."),
+        BRIEF,
+        STALE_READ_PARAMETER,
+        TIMEOUT_PARAMETER,
+    ])
+    .with_responses(&[json_success(200, "Who applied them, and when.")])
+    .grpc(&["Config/ListVersions"], |call| Box::pin(grpc::list_config_versions(call))),
+    Call::new(operations::config::DIFF, Some(Read), |call| Box::pin(http::diff_config_versions(call)))
         .named("config", "diffVersions", "What changed between two versions")
         .with_parameters(&[
             integer_parameter("from", "The version before `to` by default."),
@@ -227,7 +229,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[text_success(200, "A unified diff.")])
         .with_error_statuses(&[404])
         .grpc(&["Config/Diff"], |call| Box::pin(grpc::diff_config_versions(call))),
-    Call::new(api::config::STATUS, Some(Read), |call| Box::pin(http::document_status(call)))
+    Call::new(operations::config::STATUS, Some(Read), |call| Box::pin(http::document_status(call)))
         .named("config", "getDocumentStatus", "What each node runs")
         .with_parameters(&[
             integer_parameter(
@@ -241,7 +243,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "The result for each node.")])
         .with_error_statuses(&[504])
         .grpc(&["Config/Status"], |call| Box::pin(grpc::document_status(call))),
-    Call::new(api::config::ROLL_BACK, Some(Write), |call| Box::pin(http::roll_back_config(call)))
+    Call::new(operations::config::ROLL_BACK, Some(Write), |call| Box::pin(http::roll_back_config(call)))
         .handler_checks_part()
         .named("config", "rollBack", "Apply an earlier version again")
         .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE, DENY_OPENING])

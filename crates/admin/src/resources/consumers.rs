@@ -16,7 +16,7 @@ mod snapshot;
 mod usage;
 mod usage_watch;
 
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::tokens::Role::{Consumers, Read, Write};
 
 use crate::call::{
@@ -49,7 +49,7 @@ const KEY_ID: Parameter = path_parameter("id", "The id of the key, or its SHA-25
 const TOTAL: &[(&str, &str)] = &[("X-Gogate-Total", "Total")];
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::consumers::LIST, Some(Read), |call| Box::pin(http::list_consumers(call)))
+    Call::new(operations::consumers::LIST, Some(Read), |call| Box::pin(http::list_consumers(call)))
         .named(CONSUMERS_TAG, "listConsumers", "The consumers, by name")
         .with_parameters(&[
             string_parameter("search", "Case-insensitive search in the name and the metadata."),
@@ -61,7 +61,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_responses(&[json_success(200, "One page.").with_headers(TOTAL)])
         .grpc(&["Consumers/List"], |call| Box::pin(grpc::list_consumers(call))),
-    Call::new(api::consumers::IMPORT, Some(Consumers), |call| Box::pin(http::import_consumers(call)))
+    Call::new(operations::consumers::IMPORT, Some(Consumers), |call| Box::pin(http::import_consumers(call)))
         .named(CONSUMERS_TAG, "importConsumers", "Create or change many consumers, with their existing keys")
         .with_parameters(&[
             boolean_parameter("dry_run", "Report the result without importing anything."),
@@ -76,13 +76,13 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Consumers/Import"], |call| Box::pin(grpc::import_consumers(call))),
-    Call::new(api::consumers::GET, Some(Read), |call| Box::pin(http::get_consumer(call)))
+    Call::new(operations::consumers::GET, Some(Read), |call| Box::pin(http::get_consumer(call)))
         .named(CONSUMERS_TAG, "getConsumer", "One consumer")
         .with_parameters(&[NAME, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With the ids of its keys.")])
         .with_error_statuses(&[404])
         .grpc(&["Consumers/Get"], |call| Box::pin(grpc::get_consumer(call))),
-    Call::new(api::consumers::SET, Some(Consumers), |call| Box::pin(http::put_consumer(call)))
+    Call::new(operations::consumers::SET, Some(Consumers), |call| Box::pin(http::put_consumer(call)))
         .named(CONSUMERS_TAG, "putConsumer", "Create or change a consumer")
         .with_parameters(&[NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_body(json_request_body::<api::ConsumerSettings>())
@@ -92,7 +92,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Consumers/Put"], |call| Box::pin(grpc::put_consumer(call))),
-    Call::new(api::consumers::DELETE, Some(Consumers), |call| Box::pin(http::delete_consumer(call)))
+    Call::new(operations::consumers::DELETE, Some(Consumers), |call| Box::pin(http::delete_consumer(call)))
         .named(CONSUMERS_TAG, "deleteConsumer", "Delete a consumer with its keys")
         .with_parameters(&[
             NAME,
@@ -105,7 +105,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Consumers/Delete"], |call| Box::pin(grpc::delete_consumer(call))),
-    Call::new(api::consumers::CREATE_KEY, Some(Consumers), |call| Box::pin(http::create_key(call)))
+    Call::new(operations::consumers::CREATE_KEY, Some(Consumers), |call| Box::pin(http::create_key(call)))
         .named(CONSUMERS_TAG, "createKey", "Generate or import an API key")
         .with_parameters(&[NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_body(RequestBody { is_required: false, ..json_request_body::<api::NewKey>() })
@@ -114,7 +114,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Consumers/CreateKey"], |call| Box::pin(grpc::create_key(call))),
-    Call::new(api::consumers::REVOKE_KEY, Some(Consumers), |call| Box::pin(http::revoke_key(call)))
+    Call::new(operations::consumers::REVOKE_KEY, Some(Consumers), |call| Box::pin(http::revoke_key(call)))
         .named(CONSUMERS_TAG, "revokeKey", "Revoke an API key")
         .with_parameters(&[NAME, KEY_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_responses(&[
@@ -122,7 +122,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Consumers/RevokeKey"], |call| Box::pin(grpc::revoke_key(call))),
-    Call::new(api::consumers::UPDATE_KEY, Some(Consumers), |call| Box::pin(http::update_key(call)))
+    Call::new(operations::consumers::UPDATE_KEY, Some(Consumers), |call| Box::pin(http::update_key(call)))
         .named(CONSUMERS_TAG, "updateKey", "Change the label or the expiry of an API key")
         .with_parameters(&[NAME, KEY_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_body(json_request_body::<api::KeySettings>())
@@ -131,27 +131,29 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Consumers/UpdateKey"], |call| Box::pin(grpc::update_key(call))),
-    Call::new(api::consumers::CREDIT_USAGE, Some(Consumers), |call| Box::pin(http::credit_usage(call)))
-        .named(CONSUMERS_TAG, "creditUsage", "Credit or reset the current usage of a consumer")
-        .with_parameters(&[
-            NAME,
-            path_parameter("id", "Your name for the credit. A second call with the same id has no effect."),
-            TIMEOUT_PARAMETER,
-            IDEMPOTENCY_KEY,
-        ])
-        .with_body(json_request_body::<api::NewCredit>())
-        .with_responses(&[
-            json_success(200, "Every live node uses the corrected usage.").with_headers(UNREACHED_HEADERS)
-        ])
-        .with_error_statuses(&[404, 409, 422, 504])
-        .grpc(&["Consumers/CreditUsage"], |call| Box::pin(grpc::credit_usage(call))),
-    Call::new(api::consumers::GET_USAGE, Some(Read), |call| Box::pin(http::get_usage(call)))
+    Call::new(operations::consumers::CREDIT_USAGE, Some(Consumers), |call| {
+        Box::pin(http::credit_usage(call))
+    })
+    .named(CONSUMERS_TAG, "creditUsage", "Credit or reset the current usage of a consumer")
+    .with_parameters(&[
+        NAME,
+        path_parameter("id", "Your name for the credit. A second call with the same id has no effect."),
+        TIMEOUT_PARAMETER,
+        IDEMPOTENCY_KEY,
+    ])
+    .with_body(json_request_body::<api::NewCredit>())
+    .with_responses(&[
+        json_success(200, "Every live node uses the corrected usage.").with_headers(UNREACHED_HEADERS)
+    ])
+    .with_error_statuses(&[404, 409, 422, 504])
+    .grpc(&["Consumers/CreditUsage"], |call| Box::pin(grpc::credit_usage(call))),
+    Call::new(operations::consumers::GET_USAGE, Some(Read), |call| Box::pin(http::get_usage(call)))
         .named(CONSUMERS_TAG, "getUsage", "The usage of one consumer")
         .with_parameters(&[NAME, PER, AGO, METADATA, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With the earlier periods.")])
         .with_error_statuses(&[404])
         .grpc(&["Consumers/GetUsage"], |call| Box::pin(grpc::get_usage(call))),
-    Call::new(api::consumers::LIST_USAGE, Some(Read), |call| Box::pin(http::list_usage(call)))
+    Call::new(operations::consumers::LIST_USAGE, Some(Read), |call| Box::pin(http::list_usage(call)))
         .named(CONSUMERS_TAG, "listUsage", "The usage of all consumers, as JSON or CSV")
         .with_parameters(&[
             string_parameter("format", "By default JSON, or CSV with `Accept: text/csv`.")
@@ -189,7 +191,7 @@ pub(super) const CALLS: &[Call] = &[
             &["application/json", "text/csv"],
         )])
         .grpc(&["Consumers/ListUsage"], |call| Box::pin(grpc::list_usage(call))),
-    Call::new(api::consumers::WATCH_USAGE, Some(Read), |call| Box::pin(http::watch_usage(call)))
+    Call::new(operations::consumers::WATCH_USAGE, Some(Read), |call| Box::pin(http::watch_usage(call)))
         .named(CONSUMERS_TAG, "watchUsage", "Watch for consumers that reach a share of their quota")
         .with_parameters(&[ABOVE.required(), METADATA, TIMEOUT_PARAMETER])
         .with_responses(&[success_with_content_types(
@@ -199,12 +201,12 @@ pub(super) const CALLS: &[Call] = &[
             &["text/event-stream"],
         )])
         .grpc(&["Consumers/WatchUsage"], |call| Box::pin(grpc::watch_usage(call))),
-    Call::new(api::consumers::LIST_PLANS, Some(Read), |call| Box::pin(http::list_plans(call)))
+    Call::new(operations::consumers::LIST_PLANS, Some(Read), |call| Box::pin(http::list_plans(call)))
         .named(CONSUMERS_TAG, "listPlans", "The plans of the gateway document")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With their numbers of consumers.")])
         .grpc(&["Consumers/ListPlans"], |call| Box::pin(grpc::list_plans(call))),
-    Call::new(api::bans::LIST, Some(Read), |call| Box::pin(http::list_bans(call)))
+    Call::new(operations::bans::LIST, Some(Read), |call| Box::pin(http::list_bans(call)))
         .named(BANS_TAG, "listBans", "The bans, oldest first")
         .with_parameters(&[
             string_parameter("search", "Case-insensitive search in the target and the reason."),
@@ -215,7 +217,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_responses(&[json_success(200, "One page.").with_headers(TOTAL)])
         .grpc(&["Bans/List"], |call| Box::pin(grpc::list_bans(call))),
-    Call::new(api::bans::ADD, Some(Write), |call| Box::pin(http::add_ban(call)))
+    Call::new(operations::bans::ADD, Some(Write), |call| Box::pin(http::add_ban(call)))
         .named(BANS_TAG, "addBan", "Ban a network, consumer, subject or token")
         .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_body(json_request_body::<api::NewBan>())
@@ -224,7 +226,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Bans/Add"], |call| Box::pin(grpc::add_ban(call))),
-    Call::new(api::bans::IMPORT, Some(Write), |call| Box::pin(http::import_bans(call)))
+    Call::new(operations::bans::IMPORT, Some(Write), |call| Box::pin(http::import_bans(call)))
         .named(BANS_TAG, "importBans", "Add many bans")
         .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_body(json_request_body::<api::BanImport>())
@@ -233,7 +235,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Bans/Import"], |call| Box::pin(grpc::import_bans(call))),
-    Call::new(api::bans::LIFT, Some(Write), |call| Box::pin(http::lift_ban(call)))
+    Call::new(operations::bans::LIFT, Some(Write), |call| Box::pin(http::lift_ban(call)))
         .named(BANS_TAG, "liftBan", "Lift a ban")
         .with_parameters(&[path_parameter("id", "The id of the ban."), TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_responses(&[

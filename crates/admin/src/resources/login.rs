@@ -1,6 +1,6 @@
 //! The calls below `/v1/login`, with which the console obtains, refreshes and ends a person's session.
 
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_proxy::oidc::{CallbackQuery, LoginError, PendingLogin, ProviderLogout, Session, SessionEvent};
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
@@ -20,29 +20,29 @@ use crate::{
     response::{self, Response},
 };
 
-pub(crate) const PATH_PREFIX: &str = api::login::OPTIONS.path;
+pub(crate) const PATH_PREFIX: &str = operations::login::OPTIONS.path;
 const BODY_BYTES_MAX: usize = 32 << 10;
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::login::OPTIONS, None, |call| Box::pin(options(call)))
+    Call::new(operations::login::OPTIONS, None, |call| Box::pin(options(call)))
         .named("node", "getLoginOptions", "Whether this node offers single sign-on")
         .with_responses(&[json_success(200, "The settings.")])
         .with_error_statuses(&[503]),
-    Call::new(api::login::BEGIN, None, |call| Box::pin(begin(call)))
+    Call::new(operations::login::BEGIN, None, |call| Box::pin(begin(call)))
         .named("node", "beginLogin", "Begin a login with OpenID Connect")
         .with_responses(&[json_success(200, "The login continues at the provider.")])
         .with_error_statuses(&[404, 503]),
-    Call::new(api::login::FINISH, None, |call| Box::pin(finish(call)))
+    Call::new(operations::login::FINISH, None, |call| Box::pin(finish(call)))
         .named("node", "finishLogin", "Exchange the provider's response for a session")
         .with_body(json_request_body::<api::LoginCallback>())
         .with_responses(&[json_success(200, "The new session.")])
         .with_error_statuses(&[403, 404, 503]),
-    Call::new(api::login::REFRESH, None, |call| Box::pin(refresh(call)))
+    Call::new(operations::login::REFRESH, None, |call| Box::pin(refresh(call)))
         .named("node", "refreshLogin", "Replace the expired token of a session")
         .with_body(json_request_body::<api::SessionToken>())
         .with_responses(&[json_success(200, "The session with a valid token.")])
         .with_error_statuses(&[401, 404, 503]),
-    Call::new(api::login::END, None, |call| Box::pin(end(call)))
+    Call::new(operations::login::END, None, |call| Box::pin(end(call)))
         .named("node", "endLogin", "End a session on all nodes")
         .with_body(json_request_body::<api::SessionToken>())
         .with_responses(&[empty_success(204, "The session has ended.")])

@@ -4,7 +4,10 @@ mod canaries;
 pub(crate) mod summary;
 pub(crate) mod trials;
 
-use gogate_api::{self as api, IntoProto, Operation};
+use gogate_api::{
+    self as api, IntoProto,
+    internal::{self as operations, Operation},
+};
 use gogate_config::tokens::Role::{Read, Write};
 use gogate_control::rollouts::progress::Phase;
 use gogate_proto::v1;
@@ -25,7 +28,7 @@ use crate::{
 };
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::rollouts::CONFIRM, Some(Write), |call| Box::pin(http_confirm(call)))
+    Call::new(operations::rollouts::CONFIRM, Some(Write), |call| Box::pin(http_confirm(call)))
         .handler_checks_part()
         .named("config", "confirmDocument", "Keep a version that is on trial")
         .with_description(
@@ -40,12 +43,12 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "The version stays.")])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Confirm"], |call| Box::pin(grpc_confirm(call))),
-    Call::new(api::rollouts::GET, Some(Read), |call| Box::pin(http_get_rollouts(call)))
+    Call::new(operations::rollouts::GET, Some(Read), |call| Box::pin(http_get_rollouts(call)))
         .named("config", "getRollouts", "Versions on trial, errors after a change, and recent decisions")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "With the figures of all reachable nodes.")])
         .grpc(&["Config/GetRollouts"], |call| Box::pin(grpc_get_rollouts(call))),
-    Call::new(api::rollouts::LIST_CANARIES, Some(Read), |call| Box::pin(http_list_canaries(call)))
+    Call::new(operations::rollouts::LIST_CANARIES, Some(Read), |call| Box::pin(http_list_canaries(call)))
         .named("config", "listCanaries", "The canaries and their progress")
         .with_parameters(&[
             boolean_parameter("wait_for_nodes", "Respond when every live node follows the listed states."),
@@ -54,13 +57,13 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_responses(&[json_success(200, "Sorted by route.").with_headers(UNREACHED_HEADERS)])
         .grpc(&["Config/ListCanaries"], |call| Box::pin(grpc_list_canaries(call))),
-    canary_call(api::rollouts::PROMOTE_CANARY, |call| Box::pin(http_set_phase(call, Phase::Promoted)))
+    canary_call(operations::rollouts::PROMOTE_CANARY, |call| Box::pin(http_set_phase(call, Phase::Promoted)))
         .named("config", "promoteCanary", "Send all requests to the canary")
         .grpc(&["Config/PromoteCanary"], |call| Box::pin(grpc_set_phase(call, Phase::Promoted))),
-    canary_call(api::rollouts::ABORT_CANARY, |call| Box::pin(http_set_phase(call, Phase::Aborted)))
+    canary_call(operations::rollouts::ABORT_CANARY, |call| Box::pin(http_set_phase(call, Phase::Aborted)))
         .named("config", "abortCanary", "Send all requests to the stable service")
         .grpc(&["Config/AbortCanary"], |call| Box::pin(grpc_set_phase(call, Phase::Aborted))),
-    canary_call(api::rollouts::RETRY_CANARY, |call| Box::pin(http_set_phase(call, Phase::Running(0))))
+    canary_call(operations::rollouts::RETRY_CANARY, |call| Box::pin(http_set_phase(call, Phase::Running(0))))
         .named("config", "retryCanary", "Start the canary again at its first step")
         .grpc(&["Config/RetryCanary"], |call| Box::pin(grpc_set_phase(call, Phase::Running(0)))),
 ];

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gogate_api::{self as api, IntoProto};
+use gogate_api::{self as api, IntoProto, internal as operations};
 use gogate_cluster::state::{Outcome, RELEASES_SINCE};
 use gogate_config::{
     Problem, check, check_name,
@@ -60,12 +60,12 @@ const SECRET_NAME: Parameter =
     path_parameter("name", "The name, as in `${secret:NAME}`.").with_schema(NAME_SCHEMA);
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::secrets::LIST, Some(Read), |call| Box::pin(http_list(call)))
+    Call::new(operations::secrets::LIST, Some(Read), |call| Box::pin(http_list(call)))
         .named("config", "listSecrets", "The stored secrets, without their values")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "Sorted by name.")])
         .grpc(&["Secrets/List"], |call| Box::pin(grpc_list(call))),
-    Call::new(api::secrets::SET, Some(Admin), |call| Box::pin(http_put(call)))
+    Call::new(operations::secrets::SET, Some(Admin), |call| Box::pin(http_put(call)))
         .named("config", "setSecret", "Store or rotate a secret")
         .with_description("The body is the value. A value that the current document cannot use is refused.")
         .with_parameters(&[
@@ -80,7 +80,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Secrets/Set"], |call| Box::pin(grpc_put(call))),
-    Call::new(api::secrets::UNDO, Some(Admin), |call| Box::pin(http_undo(call)))
+    Call::new(operations::secrets::UNDO, Some(Admin), |call| Box::pin(http_undo(call)))
         .named("config", "undoSecret", "Restore the value that the last rotation has replaced")
         .with_description("It works once for each rotation, within a day.")
         .with_parameters(&[SECRET_NAME, TIMEOUT_PARAMETER])
@@ -88,7 +88,7 @@ pub(super) const CALLS: &[Call] = &[
             json_success(200, "Every live node uses the restored value.").with_headers(UNREACHED_HEADERS)
         ])
         .with_error_statuses(&[404, 409, 422, 504]),
-    Call::new(api::secrets::DELETE, Some(Admin), |call| Box::pin(http_delete(call)))
+    Call::new(operations::secrets::DELETE, Some(Admin), |call| Box::pin(http_delete(call)))
         .named("config", "deleteSecret", "Delete a secret that is not in use")
         .with_parameters(&[SECRET_NAME, TIMEOUT_PARAMETER])
         .with_responses(&[empty_success(204, "The secret is deleted.")])

@@ -10,7 +10,7 @@ mod page;
 pub(crate) mod registry;
 pub(crate) mod watch;
 
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::tokens::Role::{Read, Register};
 
 use crate::call::{
@@ -33,7 +33,7 @@ const SERVICE_NAME: Parameter = path_parameter("name", "The name of the service.
 const SERVICE_NAME_FILTER: Parameter = string_parameter("name", "Filter by service.");
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::services::LIST, Some(Read), |call| Box::pin(http::list_instances(call)))
+    Call::new(operations::services::LIST, Some(Read), |call| Box::pin(http::list_instances(call)))
         .named("services", "listInstances", "The registered instances")
         .with_parameters(&[
             SERVICE_NAME_FILTER,
@@ -55,7 +55,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "At the index in `X-Gogate-Index`.")
             .with_headers(&[("X-Gogate-Index", "Index"), ("X-Gogate-Total", "Total")])])
         .grpc(&["Registry/List"], |call| Box::pin(grpc::list_instances(call))),
-    Call::new(api::services::REGISTER, Some(Register), |call| Box::pin(http::register_instance(call)))
+    Call::new(operations::services::REGISTER, Some(Register), |call| Box::pin(http::register_instance(call)))
         .named("services", "registerInstance", "Register an instance")
         .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_body(json_request_body::<api::Registration>())
@@ -65,31 +65,35 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[422, 504])
         .grpc(&["Registry/Register"], |call| Box::pin(grpc::register_instance(call))),
-    Call::new(api::services::GET, Some(Read), |call| Box::pin(registry::get(call)))
+    Call::new(operations::services::GET, Some(Read), |call| Box::pin(registry::get(call)))
         .named("services", "getInstance", "One instance")
         .with_parameters(&[INSTANCE_ID, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success(200, "The registered instance.").with_headers(INDEX_HEADERS)])
         .with_error_statuses(&[404]),
-    Call::new(api::services::DEREGISTER, Some(Register), |call| Box::pin(http::deregister_instance(call)))
-        .named("services", "deregisterInstance", "Deregister an instance")
-        .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
-        .with_responses(&[
-            empty_success(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)
-        ])
-        .with_error_statuses(&[404, 409, 422, 504])
-        .grpc(&["Registry/Deregister"], |call| Box::pin(grpc::deregister_instance(call))),
-    Call::new(api::services::REPLACE_SET, Some(Register), |call| Box::pin(http::replace_instances(call)))
-        .named("services", "replaceInstances", "Replace a service's instance set")
-        .with_description(
-            "Each node switches from the old set to the new set in one step. Instances that were registered \
+    Call::new(operations::services::DEREGISTER, Some(Register), |call| {
+        Box::pin(http::deregister_instance(call))
+    })
+    .named("services", "deregisterInstance", "Deregister an instance")
+    .with_parameters(&[INSTANCE_ID, REGISTRATION_EPOCH, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+    .with_responses(&[
+        empty_success(204, "The instance receives no new requests.").with_headers(INDEX_HEADERS)
+    ])
+    .with_error_statuses(&[404, 409, 422, 504])
+    .grpc(&["Registry/Deregister"], |call| Box::pin(grpc::deregister_instance(call))),
+    Call::new(operations::services::REPLACE_SET, Some(Register), |call| {
+        Box::pin(http::replace_instances(call))
+    })
+    .named("services", "replaceInstances", "Replace a service's instance set")
+    .with_description(
+        "Each node switches from the old set to the new set in one step. Instances that were registered \
              individually are not affected.",
-        )
-        .with_parameters(&[SERVICE_NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
-        .with_body(json_request_body::<api::InstanceSet>())
-        .with_responses(&[json_success(200, "The set was stored.").with_headers(INDEX_HEADERS)])
-        .with_error_statuses(&[409, 422, 504])
-        .grpc(&["Registry/ReplaceInstances"], |call| Box::pin(grpc::replace_instances(call))),
-    Call::new(api::services::HEARTBEAT, Some(Register), |call| Box::pin(http::heartbeat(call)))
+    )
+    .with_parameters(&[SERVICE_NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+    .with_body(json_request_body::<api::InstanceSet>())
+    .with_responses(&[json_success(200, "The set was stored.").with_headers(INDEX_HEADERS)])
+    .with_error_statuses(&[409, 422, 504])
+    .grpc(&["Registry/ReplaceInstances"], |call| Box::pin(grpc::replace_instances(call))),
+    Call::new(operations::services::HEARTBEAT, Some(Register), |call| Box::pin(http::heartbeat(call)))
         .heartbeat()
         .named("services", "sendHeartbeat", "Renew an instance")
         .with_description(
@@ -100,7 +104,7 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "The TTL has restarted.")])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Registry/Heartbeat", "Registry/Beat"], |call| Box::pin(grpc::heartbeat(call))),
-    Call::new(api::services::DISABLE, Some(Register), |call| Box::pin(http::disable_instance(call)))
+    Call::new(operations::services::DISABLE, Some(Register), |call| Box::pin(http::disable_instance(call)))
         .named("services", "disableInstance", "Send an instance no new requests")
         .with_description(
             "It stays registered. This belongs to the id, through new registrations, until it is enabled \
@@ -121,13 +125,13 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 422, 504])
         .grpc(&["Registry/Disable"], |call| Box::pin(grpc::disable_instance(call))),
-    Call::new(api::services::ENABLE, Some(Register), |call| Box::pin(http::enable_instance(call)))
+    Call::new(operations::services::ENABLE, Some(Register), |call| Box::pin(http::enable_instance(call)))
         .named("services", "enableInstance", "Send an instance new requests again")
         .with_parameters(&[INSTANCE_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_responses(&[empty_success(204, "The instance is enabled.").with_headers(INDEX_HEADERS)])
         .with_error_statuses(&[404, 422, 504])
         .grpc(&["Registry/Enable"], |call| Box::pin(grpc::enable_instance(call))),
-    Call::new(api::services::WATCH, Some(Read), |call| Box::pin(http::watch_changes(call)))
+    Call::new(operations::services::WATCH, Some(Read), |call| Box::pin(http::watch_changes(call)))
         .named("services", "watch", "Changes as they happen")
         .with_parameters(&[
             SERVICE_NAME_FILTER,

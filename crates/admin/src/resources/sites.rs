@@ -4,7 +4,7 @@ pub(crate) mod contents;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use gogate_api::{self as api, IntoProto, schema::Binary};
+use gogate_api::{self as api, IntoProto, internal as operations, schema::Binary};
 use gogate_cluster::state::Table;
 use gogate_config::{
     Problem, check, check_name,
@@ -63,7 +63,7 @@ const SITE_PART: Parameter = string_parameter(
 );
 
 pub(super) const CALLS: &[Call] = &[
-    Call::new(api::sites::LIST, Some(Read), |call| Box::pin(http_list(call)))
+    Call::new(operations::sites::LIST, Some(Read), |call| Box::pin(http_list(call)))
         .named("sites", "listSites", "The published sites")
         .with_parameters(&[
             boolean_parameter("progress", "List the nodes that still copy an unfinished publication."),
@@ -72,14 +72,14 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_responses(&[json_success(200, "The sites, sorted by name.")])
         .grpc(&["Sites/List"], |call| Box::pin(grpc_list(call))),
-    Call::new(api::sites::FIND_MISSING, Some(Write), |call| Box::pin(find_missing(call)))
+    Call::new(operations::sites::FIND_MISSING, Some(Write), |call| Box::pin(find_missing(call)))
         .handler_checks_part()
         .named("sites", "findMissingContents", "Find the files of a site that this node lacks")
         .with_parameters(&[SITE_NAME, SITE_PART, TIMEOUT_PARAMETER])
         .with_body(json_request_body::<api::SiteManifest>())
         .with_responses(&[json_success(200, "The contents to upload.")])
         .with_error_statuses(&[409, 422]),
-    Call::new(api::sites::UPLOAD, Some(Write), |call| Box::pin(upload(call)))
+    Call::new(operations::sites::UPLOAD, Some(Write), |call| Box::pin(upload(call)))
         .handler_checks_part()
         .named("sites", "uploadContents", "Upload files of a site to this node")
         .with_description("Send each file as its SHA-256 (32 bytes), size (8 bytes, big-endian) and content.")
@@ -90,7 +90,7 @@ pub(super) const CALLS: &[Call] = &[
             ..json_request_body::<Binary>()
         })
         .with_responses(&[empty_success(204, "The files can be published at this node for an hour.")]),
-    Call::new(api::sites::PUBLISH, Some(Write), |call| Box::pin(publish(call)))
+    Call::new(operations::sites::PUBLISH, Some(Write), |call| Box::pin(publish(call)))
         .handler_checks_part()
         .named("sites", "publishSite", "Publish uploaded files as a version of a site")
         .with_description("The call is idempotent. It fails with 412 if this node lacks a file.")
@@ -100,7 +100,7 @@ pub(super) const CALLS: &[Call] = &[
             json_success(200, "Every live node serves the version.").with_headers(UNREACHED_HEADERS)
         ])
         .with_error_statuses(&[409, 412, 422, 504]),
-    Call::new(api::sites::ROLL_BACK, Some(Write), |call| Box::pin(http_roll_back(call)))
+    Call::new(operations::sites::ROLL_BACK, Some(Write), |call| Box::pin(http_roll_back(call)))
         .handler_checks_part()
         .named("sites", "rollBackSite", "Return to an earlier version of a site")
         .with_parameters(&[
@@ -113,7 +113,7 @@ pub(super) const CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 409, 504])
         .grpc(&["Sites/Rollback"], |call| Box::pin(grpc_roll_back(call))),
-    Call::new(api::sites::DELETE, Some(Write), |call| Box::pin(http_delete(call)))
+    Call::new(operations::sites::DELETE, Some(Write), |call| Box::pin(http_delete(call)))
         .handler_checks_part()
         .named("sites", "deleteSite", "Delete a site that no route serves")
         .with_parameters(&[SITE_NAME, TIMEOUT_PARAMETER])

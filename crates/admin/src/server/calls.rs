@@ -4,7 +4,7 @@
 //! Each module in `resources` declares its own calls. Only calls in the table are served, so no handler can skip the
 //! access check.
 
-use gogate_api as api;
+use gogate_api::internal as operations;
 use gogate_config::tokens::Role::Read;
 use http::Method;
 
@@ -17,16 +17,18 @@ use crate::{
 
 /// The calls that describe the API itself.
 const DESCRIPTION_CALLS: &[Call] = &[
-    Call::new(api::node::LIST_CALLS, Some(Read), |call| Box::pin(openapi::list_calls_as_text(call, CALLS)))
-        .named("node", "listCalls", "The calls of this API, for people")
-        .with_responses(&[success_with_content_types(
-            200,
-            "One line per call; browsers get the web console.",
-            &["text/plain", "text/html"],
-        )]),
+    Call::new(operations::node::LIST_CALLS, Some(Read), |call| {
+        Box::pin(openapi::list_calls_as_text(call, CALLS))
+    })
+    .named("node", "listCalls", "The calls of this API, for people")
+    .with_responses(&[success_with_content_types(
+        200,
+        "One line per call; browsers get the web console.",
+        &["text/plain", "text/html"],
+    )]),
     // The OpenAPI document requires a token, because it reveals the build version, which may have known
     // vulnerabilities.
-    Call::new(api::node::OPENAPI_DOCUMENT, Some(Read), |call| {
+    Call::new(operations::node::OPENAPI_DOCUMENT, Some(Read), |call| {
         Box::pin(openapi::get_openapi_document(call, CALLS))
     })
     .named("node", "getDescription", "This document")

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use gogate_api::internal as operations;
 use gogate_config::tokens::Role;
 use gogate_http::{head::grpc::parse_timeout, memory::Claim};
 use http::{HeaderMap, HeaderName, Uri, request::Parts};
@@ -73,13 +74,13 @@ impl GrpcCall {
         let limit = match call.role {
             Some(Role::Write | Role::Admin) => DOCUMENT_MESSAGE_BYTES_MAX,
             Some(Role::Consumers) => gogate_api::IMPORT_BYTES_MAX,
-            _ if call.path == gogate_api::services::REPLACE_SET.path => instance_sets::BODY_BYTES_MAX,
+            _ if call.path == operations::services::REPLACE_SET.path => instance_sets::BODY_BYTES_MAX,
             _ => MESSAGE_BYTES_MAX,
         };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
         // A document stays one text when it is decoded, and its handler makes room for compiling it.
         let is_list =
-            call.path == gogate_api::services::REPLACE_SET.path || call.role == Some(Role::Consumers);
+            call.path == operations::services::REPLACE_SET.path || call.role == Some(Role::Consumers);
         let decoded_bytes = if is_list { message.len() * DECODED_LIST_FACTOR } else { 0 };
         let _memory = match Claim::is_guaranteed(decoded_bytes) {
             true => None,
