@@ -1,21 +1,18 @@
 //! `gogate backends`: shows the health of every endpoint as observed by each node.
 
-use gogate_api::{Backends, StateGroup};
+use gogate_api::{self as api, internal as operations};
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
-    fetch::fetch,
+    client::Client,
+    fetch::{Request, fetch},
     output::{Table, or_dash, printable, show},
 };
 
 /// Prints the endpoints of `service`, or of all services if it is `None`.
 pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) -> Result<(), CliError> {
-    let path = match service {
-        Some(service) => format!("/v1/backends?service={}", encode(service)),
-        None => "/v1/backends".to_owned(),
-    };
-    let (backends, value) = fetch::<Backends>(client, &Call::get(path)).await?;
+    let call = Request::new(operations::backends::LIST, []).optional("service", service);
+    let (backends, value) = fetch(client, &call).await?;
     show(output, &value, || endpoints_table(&backends))?;
     if backends.services.iter().all(|service| service.endpoints.is_empty()) {
         eprintln!("there are no endpoints");
@@ -31,7 +28,7 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
         );
     }
     if backends.omitted > 0 {
-        let Backends { omitted, omitted_failing, .. } = &backends;
+        let api::Backends { omitted, omitted_failing, .. } = &backends;
         eprintln!(
             "{omitted} more endpoints are not listed, {omitted_failing} of them failing: name a service"
         );
@@ -46,7 +43,7 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
 }
 
 /// Builds one row per endpoint and group of nodes that agree on its state. Failing endpoints come first.
-fn endpoints_table(backends: &Backends) -> Table {
+fn endpoints_table(backends: &api::Backends) -> Table {
     let mut table =
         Table::new(&["SERVICE", "ENDPOINT", "NODES", "HEALTH", "BREAKER", "SINCE", "LAST ERROR", "AT"]);
     let services = backends.services.iter();
@@ -56,7 +53,7 @@ fn endpoints_table(backends: &Backends) -> Table {
     endpoints.sort_by_key(|(_, endpoint)| !endpoint.is_failing());
     for (service, endpoint) in endpoints {
         let groups = endpoint.state_groups();
-        for StateGroup { nodes, state } in &groups {
+        for api::StateGroup { nodes, state } in &groups {
             table.row([
                 service.name.clone(),
                 endpoint.address.clone(),

@@ -6,17 +6,16 @@ use std::{
 };
 
 use clap::{ArgGroup, Args, Subcommand};
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{Problem, parse_ip_network, read_argument};
 use gogate_consumers::Network;
-use http::Method;
 use serde_json::json;
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
+    client::Client,
     connection::Access,
-    fetch::{execute, fetch, fetch_pages, find},
+    fetch::{Request, execute, fetch, fetch_pages, find},
     output::{Table, not_found, or_dash, report, show, text_or_dash},
 };
 
@@ -113,21 +112,18 @@ impl Ban {
         match self {
             Self::Add { network, consumer, subject, jwt_id, terms } => {
                 let request = api::NewBan { network, consumer, subject, jwt_id, ..terms.without_target() };
-                let (ban, value) = fetch::<api::Ban>(
-                    client,
-                    &Call::new(Method::POST, "/v1/bans").json(&json!(request)).once(),
-                )
-                .await?;
+                let call = Request::new(operations::bans::ADD, []).json(&json!(request)).once();
+                let (ban, value) = fetch(client, &call).await?;
                 show(output, &value, || bans_table(vec![ban]))
             }
             Self::Import { file, terms } => import(client, output, &file, &terms).await,
             Self::List { search } => {
                 let (bans, value) =
-                    fetch_pages(client, &search_path(&search.unwrap_or_default()), "id").await?;
+                    fetch_pages(client, &search_call(&search.unwrap_or_default()), "id").await?;
                 show(output, &value, || bans_table(bans))
             }
             Self::Get { id } => {
-                let (_, all) = fetch_pages::<api::Ban>(client, &search_path(""), "id").await?;
+                let (_, all) = fetch_pages(client, &search_call(""), "id").await?;
                 let (ban, value) =
                     find(&all, &["id"], &id)?.ok_or_else(|| not_found("ban", &id, "ban list"))?;
                 show(output, value, || bans_table(vec![ban]))
@@ -150,8 +146,7 @@ impl Ban {
                     eprintln!("warning: there is no ban of exactly {}", target_text(&target));
                 }
                 for id in &ids {
-                    execute(client, &Call::new(Method::DELETE, format!("/v1/bans/{}", encode(id))).once())
-                        .await?;
+                    execute(client, &Request::new(operations::bans::LIFT, [id]).once()).await?;
                 }
                 report(output, &json!({ "ids": ids, "deleted": !ids.is_empty() }), "")
             }
@@ -159,8 +154,8 @@ impl Ban {
     }
 }
 
-fn search_path(search: &str) -> String {
-    format!("/v1/bans?search={}", encode(search))
+fn search_call(search: &str) -> Request<Vec<api::Ban>> {
+    Request::new(operations::bans::LIST, []).query("search", search)
 }
 
 /// Returns a network in the notation of the admin API.
@@ -179,7 +174,7 @@ fn target_text(ban: &api::NewBan) -> &str {
 
 /// Returns the bans that have exactly the target of `wanted`.
 pub(super) async fn bans_of(client: &Client, wanted: &api::NewBan) -> Result<Vec<api::Ban>, CliError> {
-    let (mut bans, _) = fetch_pages::<api::Ban>(client, &search_path(target_text(wanted)), "id").await?;
+    let (mut bans, _) = fetch_pages(client, &search_call(target_text(wanted)), "id").await?;
     let target = [&wanted.network, &wanted.consumer, &wanted.subject, &wanted.jwt_id];
     bans.retain(|ban| [&ban.network, &ban.consumer, &ban.subject, &ban.jwt_id] == target);
     Ok(bans)
@@ -208,7 +203,8 @@ async fn import(client: &Client, output: Format, file: &Path, terms: &Terms) -> 
     let mut total = api::ImportSummary::default();
     for batch in bans.chunks(api::IMPORT_ITEMS_MAX) {
         let request = api::BanImport { bans: batch.to_vec() };
-        let added = client.call(&Call::new(Method::PATCH, "/v1/bans").json(&json!(request)).once()).await;
+        let added =
+            client.call(&Request::new(operations::bans::IMPORT, []).json(&json!(request)).once()).await;
         added.inspect_err(|_| eprintln!("the import stopped after {} bans", total.created))?;
         total.created += batch.len() as u64;
     }

@@ -1,14 +1,14 @@
 //! `gogate budget`: manages the cluster-wide rate limits (budgets), and shows each node's share and usage.
 
 use clap::Subcommand;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
+    client::Client,
     config::document_entry::{Entry, NewEntry, Section},
     connection::Access,
-    fetch::fetch,
+    fetch::{Request, fetch},
     output::{Table, or_dash, show, text_or_dash},
 };
 
@@ -39,12 +39,11 @@ impl Budget {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List => {
-                let (budgets, value) = fetch::<Vec<api::Budget>>(client, &Call::get("/v1/budgets")).await?;
+                let (budgets, value) = fetch(client, &Request::new(operations::budgets::LIST, [])).await?;
                 show(output, &value, || budgets_table(&budgets))
             }
             Self::Get { name } => {
-                let path = format!("/v1/budgets/{}", encode(&name));
-                let (budget, value) = fetch::<api::Budget>(client, &Call::get(path)).await?;
+                let (budget, value) = fetch(client, &Request::new(operations::budgets::GET, [&name])).await?;
                 show(output, &value, || node_shares_table(&budget))
             }
             Self::Create(entry) => entry.create(client, output, Section::Budgets).await,

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use gogate_api as api;
-use http::Method;
+use gogate_api::{self as api, internal as operations};
 use serde_json::json;
 
 use super::{
     CliError, Format,
-    client::{Call, Client},
-    fetch::fetch,
+    client::Client,
+    fetch::{Request, fetch},
     output::report,
 };
 
@@ -45,8 +44,7 @@ impl Cache {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let Self::Purge(Selection { url, prefix, tag, all }) = self;
         let selection = api::CachePurge { url, prefix, tag, all: all.then_some(true) };
-        let call = Call::new(Method::POST, "/v1/cache/purge").json(&json!(selection));
-        let call = Call { repeatable: true, ..call };
+        let call = Request::new(operations::cache::PURGE, []).json(&json!(selection)).repeatable();
         let (api::CachePurgeResult { unreached }, value) =
             fetch(&client.with_timeout(PURGE_TIMEOUT), &call).await?;
         let text =

@@ -6,17 +6,16 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{format_duration, parse_duration};
-use http::Method;
 use serde_json::json;
 
 use super::{
     CliError, Format,
-    client::{Call, Client, Error, encode},
+    client::{Client, Error},
     config::trial::OUTAGE_MAX,
     connection::Access,
-    fetch::{fetch, find, get},
+    fetch::{Request, fetch, find, get},
     output::{Table, not_found, printable, show},
 };
 
@@ -79,25 +78,26 @@ impl Canary {
     }
 
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let (Selection { route, all_routes }, action) = match self {
+        let (Selection { route, all_routes }, operation) = match self {
             Self::List => {
-                let (canaries, json) = fetch(client, &Call::get("/v1/canaries")).await?;
+                let (canaries, json) =
+                    fetch(client, &Request::new(operations::rollouts::LIST_CANARIES, [])).await?;
                 return show(output, &json, || table(canaries));
             }
             Self::Get { route } => {
-                let all = client.call(&Call::get("/v1/canaries")).await?.json()?;
+                let all =
+                    client.call(&Request::new(operations::rollouts::LIST_CANARIES, [])).await?.json()?;
                 let (canary, json) = find(&all, &["route"], &route)?
                     .ok_or_else(|| not_found("canary on the route", &route, "canary list"))?;
                 return show(output, json, || table(vec![canary]));
             }
             Self::Wait { routes, timeout } => return wait(client, output, &routes, timeout).await,
-            Self::Promote(selection) => (selection, "promote"),
-            Self::Abort(selection) => (selection, "abort"),
-            Self::Retry(selection) => (selection, "retry"),
+            Self::Promote(selection) => (selection, operations::rollouts::PROMOTE_CANARY),
+            Self::Abort(selection) => (selection, operations::rollouts::ABORT_CANARY),
+            Self::Retry(selection) => (selection, operations::rollouts::RETRY_CANARY),
         };
-        let query = if all_routes { "?all_routes" } else { "" };
-        let call = Call::new(Method::POST, format!("/v1/canaries/{}/{action}{query}", encode(&route))).once();
-        let (canary, json) = fetch::<api::Canary>(client, &call).await?;
+        let call = Request::new(operation, [&route]).flag("all_routes", all_routes).once();
+        let (canary, json) = fetch(client, &call).await?;
         if canary.state == "promoted" && !serves_all_requests(&canary) {
             eprintln!(
                 "warning: the canary receives no requests until it has a healthy endpoint: see `gogate backends`"
@@ -116,7 +116,7 @@ async fn wait(client: &Client, output: Format, routes: &[String], timeout: Durat
     let (begun, mut responded_at, mut progress) = (Instant::now(), None, String::new());
     let mut releases = BTreeMap::new();
     loop {
-        match get::<Vec<api::Canary>>(client, "/v1/canaries").await {
+        match get(client, &Request::new(operations::rollouts::LIST_CANARIES, [])).await {
             Ok(mut canaries) => {
                 let is_first_response = responded_at.replace(Instant::now()).is_none();
                 canaries.retain(|canary| routes.contains(&canary.route));
@@ -168,7 +168,8 @@ async fn wait(client: &Client, output: Format, routes: &[String], timeout: Durat
 
 /// Waits until all live nodes follow the result, because a pipeline stops the losing release as soon as the command exits.
 async fn wait_for_nodes(client: &Client) {
-    if let Err(error) = client.call(&Call::get("/v1/canaries?wait_for_nodes")).await {
+    let call = Request::new(operations::rollouts::LIST_CANARIES, []).flag("wait_for_nodes", true);
+    if let Err(error) = client.call(&call).await {
         eprintln!(
             "warning: cannot confirm that all nodes follow the result: {}",
             printable(&error.to_string())

@@ -7,17 +7,16 @@ mod import;
 use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
-use gogate_api as api;
-use http::Method;
+use gogate_api::{self as api, internal as operations};
 use serde_json::{Value, json};
 
 use self::account::Account;
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
+    client::Client,
     config::document_entry::{Entry, NewEntry, Section},
     connection::Access,
-    fetch::{fetch, parse, text},
+    fetch::{Request, fetch, parse, text},
     output::{Table, or_dash, print, report, show, text_or_dash},
 };
 
@@ -104,14 +103,14 @@ impl Certificate {
             Self::Delete(entry) => entry.delete(client, output, Section::Certificates).await,
             Self::Renew { name } => {
                 eprintln!("waiting for the CA");
-                let call = Call::new(Method::POST, format!("/v1/certificates/{}/renew", encode(&name)));
+                let call = Request::new(operations::certificates::RENEW, [&name]);
                 show_certificate(output, &client.with_timeout(RENEW_TIMEOUT).call(&call).await?.json()?)
             }
             Self::Import { path } => import::run(client, output, &path).await,
             Self::Export { name, dir } => export::run(client, output, &name, &dir).await,
             Self::Account { command } => command.unwrap_or(Account::List).run(client, output).await,
             Self::Root => {
-                let pem = text(client, &Call::get("/v1/internal-ca")).await?;
+                let pem = text(client, &Request::new(operations::certificates::INTERNAL_CA, [])).await?;
                 report(output, &json!({ "certificate": pem }), &pem)
             }
         }
@@ -119,7 +118,7 @@ impl Certificate {
 }
 
 async fn fetch_certificates(client: &Client) -> Result<(Vec<api::Certificate>, Value), CliError> {
-    Ok(fetch(client, &Call::get("/v1/certificates")).await?)
+    Ok(fetch(client, &Request::new(operations::certificates::LIST, [])).await?)
 }
 
 fn show_certificate(output: Format, value: &Value) -> Result<(), CliError> {

@@ -9,17 +9,16 @@ use std::{
 };
 
 use clap::Subcommand;
-use gogate_api as api;
-use http::Method;
+use gogate_api::{self as api, internal as operations};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use self::backup_file::BackupStart;
 use super::{
     CliError, Format,
-    client::{Call, Client},
+    client::Client,
     connection::Access,
-    fetch::{execute, fetch, get, parse},
+    fetch::{Request, execute, fetch, get, parse},
     output::{Table, cell, not_found, or_dash, printable, report, show},
 };
 use crate::node::offline;
@@ -139,7 +138,7 @@ impl ClusterCommand {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::Status => {
-                let (cluster, value) = fetch::<api::Cluster>(client, &Call::get("/v1/cluster")).await?;
+                let (cluster, value) = fetch(client, &Request::new(operations::cluster::STATUS, [])).await?;
                 show(output, &value, || nodes_table(&cluster))?;
                 for node in &cluster.nodes {
                     if let Some(error) = &node.config_error {
@@ -165,7 +164,8 @@ impl ClusterCommand {
             }
             Self::Get { node } => {
                 let id = resolve_node_id(client, &node).await?;
-                let (mut cluster, value) = fetch::<api::Cluster>(client, &Call::get("/v1/cluster")).await?;
+                let (mut cluster, value) =
+                    fetch(client, &Request::new(operations::cluster::STATUS, [])).await?;
                 let index = cluster.nodes.iter().position(|own| own.id == id);
                 let index = index.ok_or_else(|| not_found("node", &node, "cluster status"))?;
                 cluster.nodes.retain(|own| own.id == id);
@@ -174,9 +174,8 @@ impl ClusterCommand {
             Self::Add { address, learner } => add_member(client, output, &address, learner).await,
             Self::Promote { node } => {
                 let id = resolve_node_id(client, &node).await?;
-                let path = format!("/v1/cluster/members/{id}/promote?timeout={CHANGE_SERVER_TIMEOUT}");
-                let (member, value) =
-                    request_cluster_change(client, Call::new(Method::POST, path).repeatable()).await?;
+                let call = Request::new(operations::cluster::PROMOTE_MEMBER, [&id.to_string()]).repeatable();
+                let (member, value) = request_cluster_change(client, call).await?;
                 show(output, &value, || member_table(&member))
             }
             Self::Remove { node } => {
@@ -188,12 +187,12 @@ impl ClusterCommand {
             }
             Self::ScaleDown { name, replicas } => scale_down(client, output, &name, replicas).await,
             Self::TransferLeader { node } => {
-                let path = format!("/v1/cluster/transfer-leader?timeout={CHANGE_SERVER_TIMEOUT}");
                 let to = match node {
                     Some(node) => Some(resolve_node_id(client, &node).await?),
                     None => None,
                 };
-                let call = Call::new(Method::POST, path).json(&json!(api::NewLeader { to }));
+                let call = Request::new(operations::cluster::TRANSFER_LEADER, [])
+                    .json(&json!(api::NewLeader { to }));
                 let (api::Leader { leader, .. }, value) = request_cluster_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["LEADER"]);
@@ -202,9 +201,7 @@ impl ClusterCommand {
                 })
             }
             Self::Snapshot => {
-                let call =
-                    Call::new(Method::POST, format!("/v1/cluster/snapshot?timeout={CHANGE_SERVER_TIMEOUT}"))
-                        .repeatable();
+                let call = Request::new(operations::cluster::SNAPSHOT, []).repeatable();
                 let (api::Snapshots { nodes, .. }, value) = request_cluster_change(client, call).await?;
                 let failed: Vec<_> =
                     nodes.iter().filter(|(_, index)| index.is_none()).map(|(name, _)| &**name).collect();
@@ -227,21 +224,22 @@ impl ClusterCommand {
             }
             Self::Backup { file, stale } => backup(client, output, &file, stale).await,
             Self::Restore { file, force, without_secrets, revive_withdrawn, dry_run } => {
-                let flags = [
-                    ("&dry_run", dry_run),
-                    ("&force", force),
-                    ("&without_secrets", without_secrets),
-                    ("&revive_withdrawn", revive_withdrawn),
-                ];
-                let query: String =
-                    flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect();
-                restore(client, output, &file, &query, dry_run).await
+                let call = Request::new(operations::cluster::RESTORE, [])
+                    .query("timeout", RESTORE_SERVER_TIMEOUT)
+                    .flag("dry_run", dry_run)
+                    .flag("force", force)
+                    .flag("without_secrets", without_secrets)
+                    .flag("revive_withdrawn", revive_withdrawn);
+                restore(client, output, &file, call, dry_run).await
             }
             Self::Recover { data_dir, confirm } => recover(output, &data_dir, confirm.as_deref()),
             Self::Upgrade { hold, finish } => {
-                let method = if hold && !finish { Method::PUT } else { Method::DELETE };
-                let call = Call::new(method, format!("/v1/cluster/hold?timeout={CHANGE_SERVER_TIMEOUT}"))
-                    .repeatable();
+                let operation = if hold && !finish {
+                    operations::cluster::HOLD_FORMAT
+                } else {
+                    operations::cluster::RELEASE_FORMAT
+                };
+                let call = Request::new(operation, []).repeatable();
                 let (api::FormatHold { nodes, .. }, value) = request_cluster_change(client, call).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "DONE"]);
@@ -261,7 +259,7 @@ async fn resolve_node_id(client: &Client, node: &str) -> Result<u64, CliError> {
     if let Ok(id) = node.parse() {
         return Ok(id);
     }
-    let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
+    let api::Cluster { nodes, .. } = get(client, &Request::new(operations::cluster::STATUS, [])).await?;
     let mut ids = nodes.iter().filter(|known| known.name == node).map(|known| known.id);
     let problem = match (ids.next(), ids.next()) {
         (Some(id), None) => return Ok(id),
@@ -275,8 +273,9 @@ async fn resolve_node_id(client: &Client, node: &str) -> Result<u64, CliError> {
 
 async fn request_cluster_change<T: Serialize + DeserializeOwned>(
     client: &Client,
-    call: Call,
+    call: Request<T>,
 ) -> Result<(T, Value), CliError> {
+    let call = call.query("timeout", CHANGE_SERVER_TIMEOUT);
     Ok(fetch(&client.with_timeout(CHANGE_TIMEOUT), &call).await?)
 }
 
@@ -336,13 +335,12 @@ fn member_table(member: &api::Member) -> Table {
 
 async fn add_member(client: &Client, output: Format, address: &str, learner: bool) -> Result<(), CliError> {
     let wanted = if learner { "learner" } else { "voter" };
-    let path = format!("/v1/cluster/members?timeout={CHANGE_SERVER_TIMEOUT}");
     let body = json!(api::NewMember { address: address.into(), role: Some(wanted.into()) });
-    let call = Call::new(Method::POST, path).json(&body).repeatable();
-    let (mut member, mut value) = request_cluster_change::<api::Member>(client, call).await?;
+    let call = Request::new(operations::cluster::ADD_MEMBER, []).json(&body).repeatable();
+    let (mut member, mut value) = request_cluster_change(client, call).await?;
     let mut reported_lag = None;
     while member.role.as_deref() != Some(wanted) {
-        let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
+        let api::Cluster { nodes, .. } = get(client, &Request::new(operations::cluster::STATUS, [])).await?;
         let Some(node) = nodes.into_iter().find(|node| node.id == member.id) else {
             return Err(CliError::Failed(format!("node {} is no longer a member", member.id)));
         };
@@ -358,13 +356,14 @@ async fn add_member(client: &Client, output: Format, address: &str, learner: boo
 }
 
 async fn remove_member(client: &Client, id: u64) -> Result<(), CliError> {
-    let path = format!("/v1/cluster/members/{id}?timeout={CHANGE_SERVER_TIMEOUT}");
-    Ok(execute(&client.with_timeout(CHANGE_TIMEOUT), &Call::new(Method::DELETE, path)).await?)
+    let call = Request::new(operations::cluster::REMOVE_MEMBER, [&id.to_string()])
+        .query("timeout", CHANGE_SERVER_TIMEOUT);
+    Ok(execute(&client.with_timeout(CHANGE_TIMEOUT), &call).await?)
 }
 
 /// Removes the surplus members, highest ordinal first, in the order in which Kubernetes terminates pods.
 async fn scale_down(client: &Client, output: Format, name: &str, replicas: u64) -> Result<(), CliError> {
-    let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
+    let api::Cluster { nodes, .. } = get(client, &Request::new(operations::cluster::STATUS, [])).await?;
     let ordinal = |node: &str| node.strip_prefix(name)?.strip_prefix('-')?.parse::<u64>().ok();
     let mut beyond: Vec<_> = nodes.iter().filter_map(|node| Some((ordinal(&node.name)?, node.id))).collect();
     beyond.retain(|(ordinal, _)| *ordinal >= replicas);
@@ -386,9 +385,9 @@ async fn drain(client: &Client, output: Format) -> Result<(), CliError> {
             "--admin or the context names several nodes: name only the one to drain".into(),
         ));
     };
-    let call = Call::new(Method::POST, "/v1/node/drain?timeout=5s").repeatable();
+    let call = Request::new(operations::node::DRAIN, []).query("timeout", "5s").repeatable();
     loop {
-        let (drain, value) = fetch::<api::Drain>(client, &call).await?;
+        let (drain, value) = fetch(client, &call).await?;
         if drain.state == "drained" {
             return report(output, &value, &format!("{} is drained and can be stopped\n", drain.node));
         }
@@ -414,8 +413,9 @@ const OLD_NODE_WARNING: &str = "the node runs an earlier release, whose restore 
     deletion since the backup: repeat them";
 
 async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Result<(), CliError> {
-    let mut call = Call::get(if stale { "/v1/cluster/backup?stale" } else { "/v1/cluster/backup" });
-    call.headers.push((http::HeaderName::from_static(api::COMPACT_BACKUP_HEADER), "true".into()));
+    let call = Request::new(operations::cluster::BACK_UP, [])
+        .flag("stale", stale)
+        .header(http::HeaderName::from_static(api::COMPACT_BACKUP_HEADER), "true");
     let download = client.with_timeout(BACKUP_TIMEOUT).download(&call).await?;
     let saved = backup_file::save(download, file).await;
     let summary = saved.map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
@@ -439,7 +439,7 @@ async fn restore(
     client: &Client,
     output: Format,
     file: &Path,
-    flags: &str,
+    call: Request<api::Restored>,
     dry_run: bool,
 ) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
@@ -452,10 +452,9 @@ async fn restore(
         cell(&summary["cluster"]),
         summary["index"]
     );
-    let mut call =
-        Call::new(Method::POST, format!("/v1/cluster/restore?timeout={RESTORE_SERVER_TIMEOUT}{flags}"));
-    call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
-    call.headers.push((http::HeaderName::from_static(api::EXTEND_TIMEOUT_HEADER), "true".into()));
+    let call = call
+        .header(http::header::CONTENT_TYPE, "application/octet-stream")
+        .header(http::HeaderName::from_static(api::EXTEND_TIMEOUT_HEADER), "true");
     let reports_progress = restore_progress::status(client).await.is_some();
     let sender =
         client.with_timeout(if reports_progress { FOLLOWED_RESTORE_TIMEOUT } else { BACKUP_TIMEOUT });
@@ -463,7 +462,7 @@ async fn restore(
         if start.has_sites() && !dry_run {
             sender.upload(&call, std::iter::once(Ok(start.0.into())).chain(chunks)).await
         } else {
-            sender.call(&Call { body: start.0.into(), ..call }).await
+            sender.call(&call.with_body(start.0)).await
         }
     };
     let reply = tokio::select! {

@@ -6,6 +6,7 @@ mod diff;
 pub(super) mod document_entry;
 mod impact;
 mod previous_version;
+mod requests;
 pub(super) mod trial;
 
 use std::{
@@ -17,16 +18,16 @@ use std::{
 };
 
 use clap::Subcommand;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::named_parts::{DEFAULT_PART, has_named_parts, truncation};
 use gogate_proxy::find_auth_bypasses;
-use http::{Method, header};
 use serde_json::{Value, json};
 
 use self::{
     change::RedactedDocument,
-    change_options::{CallOptions, ChangeOptions, with_parameter},
+    change_options::{CallOptions, ChangeOptions},
     diff::Diff,
+    requests::{apply_call, brief, get_document_call, newest_versions, patch_call},
     trial::{Confirm, TrialOptions},
 };
 use super::{
@@ -34,7 +35,7 @@ use super::{
     client::{self, Call, Client},
     connection::Access,
     document_file::{self, VariableOptions, parse_part_name},
-    fetch::{self, fetch, parse},
+    fetch::{self, Request, fetch, parse},
     output::{Table, or_dash, print, printable, report, show, text_or_dash},
 };
 
@@ -210,8 +211,7 @@ impl Config {
             Self::Confirm(confirm) => confirm.run(client, output).await,
             Self::Trials => trial::list(client, output).await,
             Self::Parts => {
-                let (parts, value) =
-                    fetch::<Vec<api::NamedPart>>(client, &Call::get("/v1/config/parts")).await?;
+                let (parts, value) = fetch(client, &Request::new(operations::config::LIST_PARTS, [])).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["PART", "ENTRIES", "VERSION", "AT", "BY"]);
                     for api::NamedPart { name, entries, version, at, by, .. } in parts {
@@ -224,7 +224,7 @@ impl Config {
                 output,
                 &submit_change(
                     client,
-                    &change.add_to(Call::new(Method::DELETE, document_api_path(Some(&part)))),
+                    &change.add_to(Request::new(operations::config::REMOVE_PART, [&part])),
                     None,
                 )
                 .await?,
@@ -237,8 +237,7 @@ impl Config {
             }
             Self::Log { part, stale } => print_version_history(client, output, part.as_deref(), stale).await,
             Self::Status => {
-                let (status, value) =
-                    fetch::<api::DocumentStatus>(client, &Call::get("/v1/config/status")).await?;
+                let (status, value) = fetch(client, &Request::new(operations::config::STATUS, [])).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "STATE", "VERSION", "ERROR", "GATEWAY FILE"]);
                     for (name, node) in &status.nodes {
@@ -279,14 +278,15 @@ async fn roll_back(
             (previous, Some(last))
         }
     };
-    let [current, old] = [None, Some(version)]
-        .map(|version| fetch::brief(get_document_call(part.as_deref(), version, false, true)));
+    let [current, old] =
+        [None, Some(version)].map(|version| brief(get_document_call(part.as_deref(), version, false, true)));
     if let (Ok(current), Ok(old)) = (fetch::text(client, &current).await, fetch::text(client, &old).await) {
         change.confirm_removals(&current, &old, dry_run)?;
     }
-    let call = Call::new(Method::POST, "/v1/config/rollback?timeout=30s")
+    let call = Request::new(operations::config::ROLL_BACK, [])
+        .query("timeout", "30s")
+        .flag("dry_run", dry_run)
         .json(&json!(api::Rollback { version, part }));
-    let call = if dry_run { with_parameter(call, "dry_run") } else { call };
     // A rollback of a listener or a certificate processes the whole document, however small the part is.
     Ok(submit_change(&client.with_timeout(LARGE_DOCUMENT_TIMEOUT), &change.call.add_to(call), if_version)
         .await?)
@@ -294,7 +294,7 @@ async fn roll_back(
 
 /// Warns if the active version has failed its trial, but could not be reverted.
 async fn warn_about_failed_revert(client: &Client) {
-    let active = fetch::newest_versions(client, "?stale=true").await.unwrap_or_default().into_iter().take(1);
+    let active = newest_versions(client, None, true).await.unwrap_or_default().into_iter().take(1);
     for decision in active.flat_map(|version| version.decisions).filter(|own| own.verdict == "revert_failed")
     {
         eprintln!("warning: version {} was not reverted: {}", decision.version, printable(&decision.reason));
@@ -342,10 +342,9 @@ async fn print_version_history(
     part: Option<&str>,
     stale: bool,
 ) -> Result<(), CliError> {
-    let part = part.map_or_else(String::new, |part| format!("&part={part}"));
-    let (versions, value) =
-        fetch::<Vec<api::Version>>(client, &Call::get(format!("/v1/config/versions?stale={stale}{part}")))
-            .await?;
+    let call =
+        Request::new(operations::config::LIST_VERSIONS, []).query("stale", stale).optional("part", part);
+    let (versions, value) = fetch(client, &call).await?;
     let decisions = versions.iter().flat_map(|version| version.decisions.clone()).collect();
     show(output, &value, || {
         let mut table = Table::new(&["VERSION", "AT", "BY", "SIZE", "SHA256", "MESSAGE"]);
@@ -365,34 +364,10 @@ async fn print_version_history(
     trial::print_decisions(output, decisions)
 }
 
-/// Returns the API path of the named part of the gateway document, or of the whole document if `part` is
-/// `None`.
-fn document_api_path(part: Option<&str>) -> String {
-    part.map_or_else(|| "/v1/config".to_owned(), |part| format!("/v1/config/parts/{part}"))
-}
-
-fn patch_part_call(file: &Path, part: &str, dry_run: bool) -> Result<Call, CliError> {
+fn patch_part_call(file: &Path, part: &str, dry_run: bool) -> Result<Request<api::Applied>, CliError> {
     let json = gogate_config::read_argument(file).and_then(|text| gogate_config::to_json(&text));
     let json = json.map_err(|problem| document_file::failure(file, &[problem]))?;
     Ok(patch_call(part, json, dry_run))
-}
-
-pub(super) fn patch_call(part: &str, json: String, dry_run: bool) -> Call {
-    let query = if dry_run { "?dry_run" } else { "" };
-    let mut call = Call::new(Method::PATCH, format!("{}{query}", document_api_path(Some(part))));
-    call.headers.push((header::CONTENT_TYPE, "application/json".into()));
-    call.body = json.into();
-    call
-}
-
-pub(super) fn get_document_call(
-    part: Option<&str>,
-    version: Option<u64>,
-    secrets: bool,
-    stale: bool,
-) -> Call {
-    let version = version.map_or_else(String::new, |version| format!("&version={version}"));
-    Call::get(format!("{}?secrets={secrets}&stale={stale}{version}", document_api_path(part)))
 }
 
 async fn apply(
@@ -413,9 +388,8 @@ async fn apply(
     };
     // Fetch the current document to summarize the changes later. If that fails, for example because none
     // exists yet, the summary is omitted.
-    let current = fetch::text(client, &fetch::brief(get_document_call(part, None, false, true)))
-        .await
-        .unwrap_or_default();
+    let current =
+        fetch::text(client, &brief(get_document_call(part, None, false, true))).await.unwrap_or_default();
     let before = Some(&*current).filter(|text| !text.is_empty()).and_then(RedactedDocument::parse);
     let name = file.display().to_string();
     let warn = |warning: gogate_config::Problem| {
@@ -468,28 +442,20 @@ async fn put_document(
 ) -> Result<Value, client::Error> {
     let is_large = content.len() > LARGE_DOCUMENT_BYTES;
     let client = &if is_large { client.with_timeout(LARGE_DOCUMENT_TIMEOUT) } else { client.clone() };
-    let query = match (dry_run, is_large) {
-        (false, false) => "",
-        (true, false) => "?dry_run",
-        (false, true) => "?timeout=30s",
-        (true, true) => "?dry_run&timeout=30s",
-    };
-    let mut call = Call::new(Method::PUT, format!("{}{query}", document_api_path(part)));
-    call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
-    call.body = content.to_owned().into();
+    let call = apply_call(part, content, dry_run).optional("timeout", is_large.then_some("30s"));
     if !dry_run {
-        options.trial.add_to(&mut call);
-        impact::request_with(&mut call);
+        let call = impact::request_with(options.trial.add_to(call));
         return submit_change(client, &options.change.call.add_to(call), if_version).await;
     }
-    let call =
-        if_version.into_iter().fold(options.change.call.add_guards_to(call).repeatable(), Call::if_version);
+    let call = if_version
+        .into_iter()
+        .fold(options.change.call.add_guards_to(call).repeatable(), Request::if_version);
     client.call(&call).await?.json()
 }
 
 /// Prints a warning for each certificate problem that a node reports, such as an expired certificate.
 async fn warn_about_certificate_problems(client: &Client) {
-    let certificates = fetch::get::<Vec<api::Certificate>>(client, "/v1/certificates").await;
+    let certificates = fetch::get(client, &Request::new(operations::certificates::LIST, [])).await;
     for certificate in certificates.unwrap_or_default() {
         let nodes = certificate.nodes.into_iter().filter(|(_, state)| !state.problem.is_empty());
         let problems: BTreeMap<String, String> = nodes.map(|(node, state)| (state.problem, node)).collect();
@@ -527,7 +493,7 @@ pub(super) async fn submit_change(
 
 /// Returns the current version of the gateway document, or `None` if no document has been applied yet.
 async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
-    let versions = fetch::newest_versions(client, "").await?;
+    let versions = newest_versions(client, None, false).await?;
     Ok(versions.first().map(|newest| newest.version))
 }
 

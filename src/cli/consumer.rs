@@ -7,18 +7,17 @@ mod usage;
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::document::{HOW_TO_HASH_A_KEY, sha256_hash};
-use http::Method;
 use serde_json::json;
 
 use self::usage::{CreditOptions, UsageOptions};
 use super::{
     CliError, Format,
     ban::{RESPONSE_TIMEOUT, bans_of, bans_table},
-    client::{Call, Client, encode},
+    client::Client,
     connection::Access,
-    fetch::{execute, fetch, fetch_pages, find, get},
+    fetch::{Request, execute, fetch, fetch_pages, find, get},
     output::{self, Table, or_dash, report, show, text_or_dash},
 };
 
@@ -154,10 +153,6 @@ fn parse_metadata(text: &str) -> Result<(String, String), &'static str> {
     text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or("write NAME=VALUE")
 }
 
-fn consumer_path(name: &str) -> String {
-    format!("/v1/consumers/{}", encode(name))
-}
-
 impl Consumer {
     pub(super) fn access(&self) -> Access {
         match self {
@@ -174,14 +169,15 @@ impl Consumer {
         let client = &client.with_timeout(RESPONSE_TIMEOUT);
         match self {
             Self::List { search, plan } => {
-                let [search, plan] = [search, plan].map(|text| encode(&text.unwrap_or_default()));
-                let path = format!("/v1/consumers?search={search}&plan={plan}");
-                let (consumers, value) = fetch_pages::<api::Consumer>(client, &path, "name").await?;
+                let call = Request::new(operations::consumers::LIST, [])
+                    .query("search", search.unwrap_or_default())
+                    .query("plan", plan.unwrap_or_default());
+                let (consumers, value) = fetch_pages(client, &call, "name").await?;
                 show(output, &value, || consumers_table(&consumers))
             }
             Self::Get { name } => {
                 let (consumer, value) =
-                    fetch::<api::Consumer>(client, &Call::get(consumer_path(&name))).await?;
+                    fetch(client, &Request::new(operations::consumers::GET, [&name])).await?;
                 show(output, &value, || consumers_table(std::slice::from_ref(&consumer)))?;
                 if output == Format::Table && !consumer.keys.is_empty() {
                     output::print("\n")?;
@@ -205,8 +201,8 @@ impl Consumer {
             }
             Self::Set(settings) => settings.run(client, output).await,
             Self::Delete { name, erase } => {
-                let path = format!("{}{}", consumer_path(&name), if erase { "?erase" } else { "" });
-                execute(client, &Call::new(Method::DELETE, path).once()).await?;
+                let call = Request::new(operations::consumers::DELETE, [&name]).flag("erase", erase).once();
+                execute(client, &call).await?;
                 report(output, &json!({ "name": name, "deleted": true }), "")
             }
             Self::Key(command) => command.run(client, output).await,
@@ -216,7 +212,8 @@ impl Consumer {
                 import::run(client, output, &file, plan.as_deref(), &options).await
             }
             Self::Plans => {
-                let (plans, value) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;
+                let (plans, value) =
+                    fetch(client, &Request::new(operations::consumers::LIST_PLANS, [])).await?;
                 show(output, &value, || plans_table(&plans))
             }
         }
@@ -225,10 +222,9 @@ impl Consumer {
 
 impl Settings {
     async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let path = consumer_path(&self.name);
         let plan = match self.plan {
             Some(plan) => plan,
-            None => match get::<api::Consumer>(client, &path).await {
+            None => match get(client, &Request::new(operations::consumers::GET, [&self.name])).await {
                 Err(gogate_client::Error::Refused { status: 404, .. }) => {
                     return Err(CliError::Usage(format!(
                         "there is no consumer `{}`; add --plan to create it",
@@ -246,9 +242,8 @@ impl Settings {
             quota: self.quota,
             plan_quota: self.plan_quota.then_some(true),
         };
-        let (consumer, value) =
-            fetch::<api::Consumer>(client, &Call::new(Method::PUT, path).json(&json!(settings)).once())
-                .await?;
+        let call = Request::new(operations::consumers::SET, [&self.name]).json(&json!(settings)).once();
+        let (consumer, value) = fetch(client, &call).await?;
         show(output, &value, || consumers_table(&[consumer]))
     }
 }
@@ -258,9 +253,8 @@ impl KeyCommand {
         match self {
             Self::New { name, expires_in, sha256, label } => {
                 let request = api::NewKey { expires_in, sha256, label };
-                let call =
-                    Call::new(Method::POST, format!("{}/keys", consumer_path(&name))).json(&json!(request));
-                let (created, value) = fetch::<api::ConsumerKey>(client, &call.once()).await?;
+                let call = Request::new(operations::consumers::CREATE_KEY, [&name]).json(&json!(request));
+                let (created, value) = fetch(client, &call.once()).await?;
                 let Some(key) = created.key.as_ref().filter(|_| output == Format::Table) else {
                     return show(output, &value, || keys_table(std::slice::from_ref(&created)));
                 };
@@ -269,11 +263,12 @@ impl KeyCommand {
             }
             Self::List { name } => {
                 let (consumer, value) =
-                    fetch::<api::Consumer>(client, &Call::get(consumer_path(&name))).await?;
+                    fetch(client, &Request::new(operations::consumers::GET, [&name])).await?;
                 show(output, &value["keys"], || keys_table(&consumer.keys))
             }
             Self::Get { name, id } => {
-                let consumer = client.call(&Call::get(consumer_path(&name))).await?.json()?;
+                let consumer =
+                    client.call(&Request::new(operations::consumers::GET, [&name])).await?.json()?;
                 // The error does not repeat the argument, because that may be the key itself.
                 let (key, value) = find(&consumer["keys"], &["id"], &id)?.ok_or_else(|| {
                     CliError::Failed(
@@ -287,9 +282,9 @@ impl KeyCommand {
                 if u32::from_str_radix(&id, 16).is_err() {
                     return Err(CliError::Failed("give the id that `gogate consumer get` shows".into()));
                 }
-                let call = Call::new(Method::PATCH, format!("{}/keys/{id}", consumer_path(&name)));
+                let call = Request::new(operations::consumers::UPDATE_KEY, [&name, &id]);
                 let call = call.json(&json!(api::KeySettings { expires_in, label })).once();
-                let (key, value) = fetch::<api::ConsumerKey>(client, &call).await?;
+                let (key, value) = fetch(client, &call).await?;
                 show(output, &value, || keys_table(&[key]))
             }
             Self::Revoke { name, id, sha256 } => {
@@ -300,11 +295,8 @@ impl KeyCommand {
                         "give the id that `gogate consumer get` shows, or the key's hash with --sha256: {HOW_TO_HASH_A_KEY}"
                     )));
                 };
-                execute(
-                    client,
-                    &Call::new(Method::DELETE, format!("{}/keys/{id}", consumer_path(&name))).once(),
-                )
-                .await?;
+                execute(client, &Request::new(operations::consumers::REVOKE_KEY, [&name, &id]).once())
+                    .await?;
                 report(output, &json!({ "consumer": name, "id": id, "deleted": true }), "")
             }
         }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{check, node_file};
 use http::StatusCode;
 use rustix::process::{Pid, Signal, kill_process};
@@ -27,7 +27,7 @@ use super::{
     client::{Call, Client},
     connection::CONTEXT_VARIABLE,
     context::file::DIRECTORY_VARIABLES,
-    fetch,
+    fetch::{self, Request},
     output::shell_word,
     stop::StopSignal,
 };
@@ -257,12 +257,13 @@ impl Dev {
 /// error or timeout, or if the document in a reused directory lacks either entry.
 async fn wait_for_https_port(admin: &str) -> Option<u16> {
     let client = Client::new(admin.split(',').map(str::to_owned), None).ok()?;
-    let document = client.call(&Call::get("/v1/config")).await.ok()?.body;
+    let document = client.call(&Request::new(operations::config::GET, [])).await.ok()?.body;
     let (document, _) = check::stored_document(&String::from_utf8_lossy(&document)).ok()?;
     let port = document.listeners.get("secure")?.address.port();
     let deadline = Instant::now() + CLUSTER_START_TIMEOUT / 3;
     while Instant::now() < deadline {
-        let all: Vec<api::Certificate> = fetch::get(&client, "/v1/certificates").await.ok()?;
+        let all: Vec<api::Certificate> =
+            fetch::get(&client, &Request::new(operations::certificates::LIST, [])).await.ok()?;
         if all.iter().find(|one| one.name == "local")?.state == "active" {
             return Some(port);
         }

@@ -1,12 +1,12 @@
 //! `gogate explain`: shows how a request would be routed, and why other routes do not match.
 
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
-    fetch::fetch,
+    client::Client,
+    fetch::{Request, fetch},
     output::{Table, print, show},
 };
 
@@ -30,20 +30,14 @@ pub(super) struct Explain {
 
 impl Explain {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let mut query = Vec::new();
-        let mut add = |name: &str, value: &str| query.push(format!("{name}={}", encode(value)));
-        match &self.request[..] {
-            [method, url] => {
-                add("method", &method.to_uppercase());
-                add("url", &complete_url(url));
-            }
-            request => request.iter().for_each(|url| add("url", &complete_url(url))),
-        }
-        self.headers.iter().for_each(|header| add("header", header));
-        self.listener.iter().for_each(|listener| add("listener", listener));
-        self.version.iter().for_each(|version| add("version", &version.to_string()));
-        let path = format!("/v1/explain?{}", query.join("&"));
-        let (explained, value) = fetch::<api::Explanation>(client, &Call::get(path)).await?;
+        let call = Request::new(operations::routes::EXPLAIN, []);
+        let call = match &self.request[..] {
+            [method, url] => call.query("method", method.to_uppercase()).query("url", complete_url(url)),
+            request => request.iter().fold(call, |call, url| call.query("url", complete_url(url))),
+        };
+        let call = self.headers.iter().fold(call, |call, header| call.query("header", header));
+        let call = call.optional("listener", self.listener.as_ref()).optional("version", self.version);
+        let (explained, value) = fetch(client, &call).await?;
         show(output, &value, || steps_table(&explained))?;
         let rejected = &explained.rejected;
         if output != Format::Table || rejected.is_empty() {

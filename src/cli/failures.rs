@@ -1,12 +1,12 @@
 //! `gogate failures`: lists recent failed or rejected requests from all nodes.
 
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
-    fetch::fetch,
+    client::Client,
+    fetch::{Request, fetch},
     output::{Table, or_dash, printable, show, text_or_dash},
 };
 
@@ -34,21 +34,14 @@ pub(super) struct Failures {
 
 impl Failures {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let mut path = format!("/v1/failures?limit={}", self.limit);
-        let status = self.status.map(|status| status.to_string());
-        let filters = [
-            ("id", &self.id),
-            ("status", &status),
-            ("node", &self.node),
-            ("route", &self.route),
-            ("service", &self.service),
-        ];
-        for (name, value) in filters {
-            if let Some(value) = value {
-                path.push_str(&format!("&{name}={}", encode(value)));
-            }
-        }
-        let (response, value) = fetch::<api::Failures>(client, &Call::get(path)).await?;
+        let call = Request::new(operations::traffic::FAILURES, [])
+            .query("limit", self.limit)
+            .optional("id", self.id.as_ref())
+            .optional("status", self.status)
+            .optional("node", self.node.as_ref())
+            .optional("route", self.route.as_ref())
+            .optional("service", self.service.as_ref());
+        let (response, value) = fetch(client, &call).await?;
         show(output, &value, || failures_table(&response))?;
         if response.failures.is_empty() {
             let is_filtered = filters.iter().any(|(_, value)| value.is_some());

@@ -1,19 +1,19 @@
 //! `gogate route`: shows, creates and deletes the routes of the current document.
 
 use clap::Subcommand;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::problem::nearest;
 use serde_json::Value;
 
 use super::{
     CliError, Format,
-    client::{Call, Client},
+    client::Client,
     config::{
         change::{join_names, promoted_canaries},
         document_entry::{Entry, NewEntry, Section},
     },
     connection::Access,
-    fetch::fetch,
+    fetch::{Request, fetch},
     output::{Table, cell, printable, show, text_or_dash},
 };
 
@@ -53,7 +53,8 @@ impl Route {
 
 /// Prints the route `name`, or all routes.
 async fn print_routes(client: &Client, output: Format, name: Option<String>) -> Result<(), CliError> {
-    let (api::Routes { routes, .. }, json) = fetch(client, &Call::get("/v1/routes")).await?;
+    let (api::Routes { routes, .. }, json) =
+        fetch(client, &Request::new(operations::routes::LIST, [])).await?;
     let Some(name) = name else {
         show(output, &json, || overview(routes))?;
         point_to_canaries(client, output, None).await;

@@ -7,16 +7,15 @@ use std::{
 };
 
 use clap::Subcommand;
-use gogate_api as api;
-use http::Method;
+use gogate_api::{self as api, internal as operations};
 use serde_json::json;
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
+    client::Client,
     config::trial::{follow_secret_watch, parse_trial_duration},
     connection::Access,
-    fetch::{execute, fetch, find},
+    fetch::{Request, execute, fetch, find},
     output::{Table, not_found, or_dash, printable, report, show, text_or_dash},
 };
 
@@ -70,41 +69,32 @@ impl Secret {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::Set { name, file, part, watch } => {
-                let part = part.map(|part| format!("part={}", encode(&part)));
-                let query: Vec<_> = part
-                    .into_iter()
-                    .chain(watch.map(|time| format!("watch={}ms", time.as_millis())))
-                    .collect();
-                let separator = if query.is_empty() { "" } else { "?" };
-                let mut call = Call::new(
-                    Method::PUT,
-                    format!("/v1/secrets/{}{separator}{}", encode(&name), query.join("&")),
-                );
-                call.body = read_value(file)?.into();
-                let (secret, json) =
-                    fetch::<api::StoredSecret>(&client.with_timeout(SET_TIMEOUT), &call).await?;
+                let call = Request::new(operations::secrets::SET, [&name])
+                    .optional("part", part)
+                    .optional("watch", watch.map(|time| format!("{}ms", time.as_millis())))
+                    .with_body(read_value(file)?);
+                let (secret, json) = fetch(&client.with_timeout(SET_TIMEOUT), &call).await?;
                 show(output, &json, || table(vec![secret.clone()]))?;
                 let Some(watch) = watch else { return Ok(()) };
                 follow_secret_watch(client, &secret, watch).await
             }
             Self::Undo { name } => {
-                let call = Call::new(Method::POST, format!("/v1/secrets/{}/undo", encode(&name)));
-                let (secret, json) =
-                    fetch::<api::StoredSecret>(&client.with_timeout(SET_TIMEOUT), &call).await?;
+                let call = Request::new(operations::secrets::UNDO, [&name]);
+                let (secret, json) = fetch(&client.with_timeout(SET_TIMEOUT), &call).await?;
                 show(output, &json, || table(vec![secret]))
             }
             Self::List => {
-                let (secrets, json) = fetch(client, &Call::get("/v1/secrets")).await?;
+                let (secrets, json) = fetch(client, &Request::new(operations::secrets::LIST, [])).await?;
                 show(output, &json, || table(secrets))
             }
             Self::Get { name } => {
-                let all = client.call(&Call::get("/v1/secrets")).await?.json()?;
+                let all = client.call(&Request::new(operations::secrets::LIST, [])).await?.json()?;
                 let (secret, json) =
                     find(&all, &["name"], &name)?.ok_or_else(|| not_found("secret", &name, "secret list"))?;
                 show(output, json, || table(vec![secret]))
             }
             Self::Delete { name } => {
-                execute(client, &Call::new(Method::DELETE, format!("/v1/secrets/{}", encode(&name)))).await?;
+                execute(client, &Request::new(operations::secrets::DELETE, [&name])).await?;
                 report(
                     output,
                     &json!({ "name": name, "deleted": true }),

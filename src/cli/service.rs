@@ -5,16 +5,18 @@ mod wait;
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::{Args, Subcommand};
-use gogate_api as api;
-use http::Method;
+use gogate_api::{
+    self as api,
+    internal::{self as operations, Operation},
+};
 use serde_json::json;
 
 use super::{
     CliError, Format,
-    client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
+    client::{Client, Error, Event, Instance, Registration},
     config::change::join_names,
     connection::Access,
-    fetch::{execute, fetch},
+    fetch::{Request, execute, fetch, parse},
     output::{Table, or_dash, print_chunk, printable, report, show, stream_item, time_of_day},
     stop::StopSignal,
 };
@@ -150,19 +152,16 @@ impl Service {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List { name, tag, search, limit, after, stale } => {
-                let mut path = String::from("/v1/services?");
                 let is_page = limit.is_some() || after.is_some();
                 let (service, is_complete) = (name.clone(), !is_page && tag.is_none() && search.is_none());
-                let count = limit.map(|limit| limit.to_string());
-                for (key, value) in
-                    [("name", name), ("tag", tag), ("search", search), ("limit", count), ("after", after)]
-                {
-                    if let Some(value) = value {
-                        path.push_str(&format!("{key}={}&", encode(&value)));
-                    }
-                }
-                path.push_str(if stale { "stale" } else { "stale=false" });
-                let (instances, value) = fetch::<Vec<api::Instance<'_>>>(client, &Call::get(path)).await?;
+                let call = Request::new(operations::services::LIST, [])
+                    .optional("name", name)
+                    .optional("tag", tag)
+                    .optional("search", search)
+                    .optional("limit", limit)
+                    .optional("after", after)
+                    .query("stale", stale);
+                let (instances, value) = fetch(client, &call).await?;
                 let mut rows: Vec<_> = instances.iter().collect();
                 // Keep a page in the server's order, because its last row is the cursor for the next page.
                 if !is_page {
@@ -179,15 +178,15 @@ impl Service {
                 Ok(())
             }
             Self::Get { id, stale } => {
-                let path = format!("{}?stale={stale}", instance_path(&id));
-                let (instance, value) = fetch::<api::Instance<'_>>(client, &Call::get(path)).await?;
+                let call = Request::new(operations::services::GET, [&id]).query("stale", stale);
+                let (instance, value) = fetch(client, &call).await?;
                 let failures = failing_endpoints(&backends_for_table(client, output).await);
                 print_warning(&instance);
                 show(output, &value, || instances_table([&instance], &failures))
             }
             Self::Disable { id, r#for: lasts } => {
                 let body = json!(api::Disabled { r#for: lasts.clone() });
-                let call = Call::new(Method::PUT, disabled_instance_api_path(&id)).json(&body).once();
+                let call = Request::new(operations::services::DISABLE, [&id]).json(&body).once();
                 execute(client, &call).await?;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
                 report(
@@ -197,7 +196,7 @@ impl Service {
                 )
             }
             Self::Enable { id } => {
-                execute(client, &Call::new(Method::DELETE, disabled_instance_api_path(&id)).once()).await?;
+                execute(client, &Request::new(operations::services::ENABLE, [&id]).once()).await?;
                 report(output, &json!({ "id": id, "disabled": false }), &format!("{id} is enabled\n"))
             }
             Self::Watch { name } => print_watch_events(client, output, name.as_deref()).await,
@@ -205,8 +204,8 @@ impl Service {
                 keep_registered(client, output, register.into_instance()?).await
             }
             Self::Register(register) => {
-                let (instance, value) =
-                    fetch::<api::Instance<'_>>(client, &register.into_instance()?.registration()).await?;
+                let value = client.call(&register.into_instance()?.registration()).await?.json()?;
+                let instance: api::Instance<'_> = parse(&value)?;
                 print_warning(&instance);
                 show(output, &value, || instances_table([&instance], &FailingEndpoints::new()))
             }
@@ -215,19 +214,21 @@ impl Service {
             }
             Self::Wait(wait) => wait.run(client, output).await,
             Self::Deregister { id, epoch, wait: Some(timeout) } => {
-                let (instance, _) =
-                    fetch(client, &Call::get(instance_path(&id))).await.map_err(deregistration_error)?;
-                execute(client, &call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
+                let (instance, _) = fetch(client, &Request::new(operations::services::GET, [&id]))
+                    .await
+                    .map_err(deregistration_error)?;
+                execute(client, &call_with_epoch(operations::services::DEREGISTER, &id, epoch).once())
+                    .await?;
                 wait::until_drained(client, output, &instance, timeout).await
             }
             Self::Deregister { id, epoch, wait: None } => {
-                let call = call_with_epoch(Method::DELETE, instance_path(&id), epoch).once();
+                let call = call_with_epoch(operations::services::DEREGISTER, &id, epoch).once();
                 execute(client, &call).await.map_err(deregistration_error)?;
                 report(output, &json!({ "id": id, "deleted": true }), &format!("{id} is deregistered\n"))
             }
             Self::Heartbeat { id, epoch } => {
-                let call = call_with_epoch(Method::PUT, format!("{}/heartbeat", instance_path(&id)), epoch);
-                let (heartbeat, value) = fetch::<api::Heartbeat>(client, &call.repeatable()).await?;
+                let call = call_with_epoch(operations::services::HEARTBEAT, &id, epoch);
+                let (heartbeat, value) = fetch(client, &call.repeatable()).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["EPOCH", "EXPIRES_IN_MS"]);
                     table.row([heartbeat.epoch.to_string(), or_dash(&heartbeat.expires_in_ms)]);
@@ -285,8 +286,8 @@ async fn replace_set(
     let members =
         addresses.into_iter().map(|address| api::SetMember { address, ..api::SetMember::default() });
     let body = json!(api::InstanceSet { instances: members.collect() });
-    let call = Call::new(Method::PUT, format!("/v1/services/{}/instances", encode(name))).json(&body).once();
-    let (result, value) = fetch::<api::SetReplacement>(client, &call).await?;
+    let call = Request::new(operations::services::REPLACE_SET, [name]).json(&body).once();
+    let (result, value) = fetch(client, &call).await?;
     show(output, &value, || {
         let mut table = Table::new(&["REGISTERED", "REMOVED"]);
         table.row([result.registered.to_string(), result.removed.to_string()]);
@@ -295,16 +296,12 @@ async fn replace_set(
 }
 
 /// Builds a call for an instance, conditional on its registration `epoch` if given.
-fn call_with_epoch(method: Method, path: String, epoch: Option<u64>) -> Call {
-    let call = Call::new(method, path);
+fn call_with_epoch<R>(operation: Operation<R, 1>, id: &str, epoch: Option<u64>) -> Request<R> {
+    let call = Request::new(operation, [id]);
     match epoch {
         Some(epoch) => call.json(&json!({ "epoch": epoch })),
         None => call,
     }
-}
-
-fn disabled_instance_api_path(id: &str) -> String {
-    format!("{}/disabled", instance_path(id))
 }
 
 /// Keeps `instance` registered until a stop signal arrives. The nodes need not be running yet.
@@ -319,7 +316,7 @@ async fn keep_registered(client: &Client, output: Format, instance: Instance) ->
     eprintln!("{id} is registered; it is deregistered when this command ends");
     report(output, &json!({ "id": id, "registered": true }), "")?;
     let warn = async {
-        if let Ok((instance, _)) = fetch(client, &Call::get(instance_path(&id))).await {
+        if let Ok((instance, _)) = fetch(client, &Request::new(operations::services::GET, [&id])).await {
             print_warning(&instance);
         }
     };
@@ -404,7 +401,7 @@ async fn backends_for_table(client: &Client, output: Format) -> Vec<api::Service
     if output != Format::Table {
         return Vec::new();
     }
-    let Ok((backends, _)) = fetch::<api::Backends>(client, &Call::get("/v1/backends")).await else {
+    let Ok((backends, _)) = fetch(client, &Request::new(operations::backends::LIST, [])).await else {
         eprintln!("warning: the results of health checks are not available");
         return Vec::new();
     };

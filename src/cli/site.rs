@@ -8,19 +8,18 @@ mod rule_files;
 use std::time::Duration;
 
 use clap::Subcommand;
-use gogate_api as api;
-use http::Method;
+use gogate_api::{self as api, internal as operations};
 use serde_json::json;
 
 use self::{
     progress::format_size,
-    publish::{Publish, site_path},
+    publish::{Publish, site_call},
 };
 use super::{
     CliError, Format,
-    client::{Call, Client},
+    client::Client,
     connection::Access,
-    fetch::{execute, fetch},
+    fetch::{Request, execute, fetch},
     output::{Table, report, show},
 };
 
@@ -75,16 +74,11 @@ impl Site {
             Self::List { name } => return list(client, output, name.as_deref()).await,
             Self::Get { name } => return list(client, output, Some(&name)).await,
             Self::Rollback { name, to } => {
-                let version = to.map(|to| format!("&version={to}")).unwrap_or_default();
-                fetch(
-                    &patient_client,
-                    &Call::new(Method::POST, format!("{}{version}", site_path(&name, "/rollback"))),
-                )
-                .await
-                .inspect(|_| eprintln!("{RETAINED_FILES_NOTE}"))?
+                let call = site_call(operations::sites::ROLL_BACK, &name).optional("version", to);
+                fetch(&patient_client, &call).await.inspect(|_| eprintln!("{RETAINED_FILES_NOTE}"))?
             }
             Self::Delete { name } => {
-                execute(&patient_client, &Call::new(Method::DELETE, site_path(&name, ""))).await?;
+                execute(&patient_client, &site_call(operations::sites::DELETE, &name)).await?;
                 eprintln!("the site {name} was deleted");
                 return report(output, &json!({ "name": name, "deleted": true }), "");
             }
@@ -94,7 +88,7 @@ impl Site {
 }
 
 async fn list(client: &Client, output: Format, name: Option<&str>) -> Result<(), CliError> {
-    let (sites, value) = fetch::<Vec<api::Site>>(client, &Call::get("/v1/sites")).await?;
+    let (sites, value) = fetch(client, &Request::new(operations::sites::LIST, [])).await?;
     let Some(name) = name else { return show(output, &value, || versions_table(&sites, false)) };
     let index = sites.iter().position(|site| site.name == name);
     let index = index.ok_or_else(|| {

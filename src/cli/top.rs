@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use gogate_api::Backends;
+use gogate_api::internal as operations;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
@@ -29,8 +29,8 @@ use self::{
 };
 use super::{
     CliError, Environment, Format,
-    client::{self, Client, encode},
-    fetch::get,
+    client::{self, Client},
+    fetch::{Request, get},
     output::time_of_day,
     stop::StopSignal,
 };
@@ -41,8 +41,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// its peers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The API path that returns the rows of the Failures view.
-const FAILURES_PATH: &str = "/v1/failures?limit=200";
+/// Maximum number of rows in the Failures view.
+const FAILURES_MAX: usize = 200;
 
 /// Shows the live view until the user quits.
 pub(super) async fn run(client: &Client, output: Format, environment: &Environment) -> Result<(), CliError> {
@@ -105,22 +105,31 @@ async fn fetch_snapshot(
 ) -> Result<Snapshot, RefreshError> {
     tokio::time::sleep(wait).await;
     let snapshot = async {
-        let mut backends: Backends = get(client, "/v1/backends").await?;
+        let mut backends = get(client, &Request::new(operations::backends::LIST, [])).await?;
         if let ExtraData::Service(name) = &extra_data
             && omitted_endpoint_count(&backends, name) > 0
         {
-            let own: Backends = get(client, &format!("/v1/backends?service={}", encode(name))).await?;
+            let own =
+                get(client, &Request::new(operations::backends::LIST, []).query("service", name)).await?;
             backends.services.retain(|service| service.name != *name);
             backends.services.extend(own.services);
         }
         Ok(Snapshot {
-            stats: get(client, "/v1/stats").await?,
-            cluster: get(client, "/v1/cluster").await?,
+            stats: get(client, &Request::new(operations::traffic::STATS, [])).await?,
+            cluster: get(client, &Request::new(operations::cluster::STATUS, [])).await?,
             backends,
             // A node of an older release does not have this call.
-            rollouts: get(client, "/v1/rollouts?stale").await.unwrap_or_default(),
+            rollouts: get(client, &Request::new(operations::rollouts::GET, []).flag("stale", true))
+                .await
+                .unwrap_or_default(),
             failures: if extra_data == ExtraData::Failures {
-                Some(get(client, FAILURES_PATH).await?)
+                Some(
+                    get(
+                        client,
+                        &Request::new(operations::traffic::FAILURES, []).query("limit", FAILURES_MAX),
+                    )
+                    .await?,
+                )
             } else {
                 None
             },

@@ -6,19 +6,17 @@ use std::{
 };
 
 use clap::Subcommand;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::saved_text::without_mark;
-use http::Method;
 use serde_json::{Value, json};
 
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client},
-    fetch::{fetch, find},
+    client::Client,
+    fetch::{Request, fetch, find},
     output::{Table, not_found, or_dash, show, text_or_dash},
 };
 
-const ACCOUNTS_PATH: &str = "/v1/acme-accounts";
 /// Client timeout for an import. It exceeds the node's own timeout, so that the node's error is received.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(70);
 
@@ -48,16 +46,17 @@ pub(in crate::cli) enum Account {
 impl Account {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let (accounts, value): (Vec<api::AcmeAccount>, Value) = match self {
-            Self::List => fetch(client, &Call::get(ACCOUNTS_PATH)).await?,
+            Self::List => fetch(client, &Request::new(operations::certificates::LIST_ACCOUNTS, [])).await?,
             Self::Get { account } => {
-                let all = client.call(&Call::get(ACCOUNTS_PATH)).await?.json()?;
+                let all =
+                    client.call(&Request::new(operations::certificates::LIST_ACCOUNTS, [])).await?.json()?;
                 let (account, value) = find(&all, &["url", "thumbprint"], &account)?
                     .ok_or_else(|| not_found("account", &account, "certificate account list"))?;
                 (vec![account], value.clone())
             }
             Self::Import { file, certificate, resolver } => {
                 let key = read_key(&file, resolver.as_deref()).map_err(CliError::Failed)?;
-                let call = Call::new(Method::POST, ACCOUNTS_PATH)
+                let call = Request::new(operations::certificates::IMPORT_ACCOUNT, [])
                     .json(&json!(api::AcmeAccountKey { certificate, key }))
                     .repeatable();
                 let (account, value) = fetch(&client.with_timeout(IMPORT_TIMEOUT), &call).await?;

@@ -7,21 +7,20 @@ use std::{
     path::Path,
 };
 
-use gogate_api as api;
+use gogate_api::internal as operations;
 use gogate_control::atomic_file::StagedFile;
-use http::Method;
 use serde_json::json;
 
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client, encode},
-    fetch::fetch,
+    client::Client,
+    fetch::{Request, fetch},
     output::{Table, show},
 };
 
 pub(super) async fn run(client: &Client, output: Format, name: &str, dir: &Path) -> Result<(), CliError> {
-    let call = Call::new(Method::POST, format!("/v1/certificates/{}/export", encode(name))).repeatable();
-    let (exported, _) = fetch::<api::ExportedCertificate>(client, &call).await?;
+    let call = Request::new(operations::certificates::EXPORT, [name]).repeatable();
+    let (exported, _) = fetch(client, &call).await?;
     let [cert_file, key_file] = ["fullchain.pem", "privkey.pem"].map(|file| dir.join(file));
     let is_changed =
         replace_files(dir, [(&key_file, &exported.key, 0o600), (&cert_file, &exported.cert, 0o644)])

@@ -7,15 +7,14 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{certificates::ValidatedCertificate, pem};
-use http::Method;
 use serde_json::{Value, json};
 
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client, Error},
-    fetch::parse,
+    client::{Client, Error},
+    fetch::{Request, parse},
     output::{Table, show},
 };
 
@@ -70,7 +69,7 @@ pub(super) async fn run(client: &Client, output: Format, path: &Path) -> Result<
 }
 
 /// Builds the API call that uploads a certificate. Rejects invalid, expired and staging certificates.
-fn upload_call(chain: &str, key: &str) -> Result<Call, String> {
+fn upload_call(chain: &str, key: &str) -> Result<Request<api::ImportedCertificate>, String> {
     let certified = ValidatedCertificate::new(chain, key).map_err(|(problem, _)| problem)?;
     let all = pem::certificates(chain).unwrap_or_default();
     if certified.seconds_left() <= 0 {
@@ -81,7 +80,7 @@ fn upload_call(chain: &str, key: &str) -> Result<Call, String> {
         );
     }
     let body = api::CertificateWithKey { cert: chain.into(), key: key.into() };
-    Ok(Call::new(Method::POST, "/v1/certificates").json(&json!(body)).repeatable())
+    Ok(Request::new(operations::certificates::IMPORT, []).json(&json!(body)).repeatable())
 }
 
 /// Parses Traefik's `acme.json`. Traefik 1 stores a single certificate list. Later versions store a list per

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::{
     client::{Client, Error},
-    fetch::get,
+    fetch::{Request, get},
 };
 
 /// The interval at which the progress is requested, and printed if it has changed.
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Returns the status of the node's restore, or `None` if the node does not respond or its release reports none.
 pub(super) async fn status(client: &Client) -> Option<api::RestoreStatus> {
-    get(client, "/v1/cluster/restore").await.ok()
+    get(client, &Request::new(operations::cluster::RESTORE_STATUS, [])).await.ok()
 }
 
 /// Prints the progress, and returns an error once no node has reported a running restore for `limit`. A

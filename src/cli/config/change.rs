@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{
     document::{Action, Document, FileSource, Route, declared_name},
     problem::nearest,
@@ -12,7 +12,10 @@ use gogate_config::{
 };
 use serde_json::{Map, Value, json};
 
-use crate::cli::{client::Client, fetch::get};
+use crate::cli::{
+    client::Client,
+    fetch::{Request, get},
+};
 
 /// The document sections that contain named entries, as `(plural, singular)`.
 const DOCUMENT_SECTIONS: [(&str, &str); 7] = [
@@ -114,8 +117,9 @@ pub(super) async fn registered_address_warnings(client: &Client, document: &Docu
     if routes.is_empty() {
         return Vec::new();
     }
-    let instances =
-        get::<Vec<api::Instance<'_>>>(client, "/v1/services?stale=true").await.unwrap_or_default();
+    let instances = get(client, &Request::new(operations::services::LIST, []).query("stale", true))
+        .await
+        .unwrap_or_default();
     let warning = |api::Instance { name, address, .. }: &api::Instance<'_>| {
         let route = routes.get(&**address)?;
         Some(format!(
@@ -160,7 +164,8 @@ pub(super) async fn missing_endpoint_warnings(
     if empty.is_empty() {
         return Vec::new();
     }
-    let Ok(instances) = get::<Vec<api::Instance<'_>>>(client, "/v1/services?stale=true").await else {
+    let Ok(instances) = get(client, &Request::new(operations::services::LIST, []).query("stale", true)).await
+    else {
         return Vec::new();
     };
     let mut registered: BTreeMap<&str, usize> = BTreeMap::new();
@@ -206,7 +211,9 @@ pub(super) async fn missing_site_warnings(client: &Client, document: &Document) 
     if routes_by_site.is_empty() {
         return Vec::new();
     }
-    let Ok(sites) = get::<Vec<api::Site>>(client, "/v1/sites?stale=true").await else { return Vec::new() };
+    let Ok(sites) = get(client, &Request::new(operations::sites::LIST, []).query("stale", true)).await else {
+        return Vec::new();
+    };
     let published = || sites.iter().filter(|site| site.version > 0).map(|site| site.name.as_str());
     routes_by_site.retain(|site, _| published().all(|name| name != *site));
     let warnings = routes_by_site.iter().map(|(site, routes)| {
@@ -222,7 +229,10 @@ pub(super) async fn missing_site_warnings(client: &Client, document: &Document) 
 
 /// Returns the canaries that have replaced their routes' stable services.
 pub(in crate::cli) async fn promoted_canaries(client: &Client) -> Vec<api::Canary> {
-    let mut canaries: Vec<api::Canary> = get(client, "/v1/canaries?stale=true").await.unwrap_or_default();
+    let mut canaries: Vec<api::Canary> =
+        get(client, &Request::new(operations::rollouts::LIST_CANARIES, []).query("stale", true))
+            .await
+            .unwrap_or_default();
     canaries.retain(|canary| canary.state == "promoted" || canary.last_good_release.is_some());
     canaries
 }

@@ -5,10 +5,7 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 use gogate_config::named_parts::sweeping_removals;
 
-use crate::cli::{
-    CliError,
-    client::{Call, encode},
-};
+use crate::cli::{CliError, fetch::Request};
 
 #[derive(Args, Default)]
 pub(in crate::cli) struct CallOptions {
@@ -31,21 +28,13 @@ pub(in crate::cli) struct ChangeOptions {
 
 impl CallOptions {
     /// Adds the options that also apply to a dry run. A node of an older release refuses the call instead of ignoring them.
-    pub(super) fn add_guards_to(&self, call: Call) -> Call {
-        if self.deny_opening { with_parameter(call, "deny_opening") } else { call }
+    pub(super) fn add_guards_to<R>(&self, call: Request<R>) -> Request<R> {
+        call.flag("deny_opening", self.deny_opening)
     }
 
-    pub(super) fn add_to(&self, call: Call) -> Call {
-        self.message.iter().fold(self.add_guards_to(call), |call, message| {
-            with_parameter(call, &format!("message={}", encode(message)))
-        })
+    pub(super) fn add_to<R>(&self, call: Request<R>) -> Request<R> {
+        self.add_guards_to(call).optional("message", self.message.as_ref())
     }
-}
-
-pub(super) fn with_parameter(mut call: Call, parameter: &str) -> Call {
-    let separator = if call.path.contains('?') { '&' } else { '?' };
-    call.path = format!("{}{separator}{parameter}", call.path);
-    call
 }
 
 impl ChangeOptions {

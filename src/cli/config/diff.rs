@@ -1,7 +1,7 @@
 //! `gogate config diff`: compares stored versions and files.
 
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{
     access::find_openings,
     check,
@@ -10,13 +10,13 @@ use gogate_config::{
 use gogate_control::change::to_api_opening;
 use serde_json::json;
 
-use super::impact;
+use super::{impact, requests::newest_versions};
 use crate::cli::{
     CliError, Format,
-    client::{self, Call, Client},
+    client::{self, Client},
     connection::Access,
     document_file::{self, DocumentReader, VariableOptions, parse_part_name},
-    fetch,
+    fetch::{self, Request},
     output::report,
 };
 
@@ -82,10 +82,11 @@ impl Diff {
             ));
         }
         if self.part.is_none() && is_version(a) && is_version(b) {
-            let sides = [("from", a), ("to", b)].into_iter();
-            let query: String =
-                sides.filter_map(|(name, version)| Some(format!("&{name}={}", version?))).collect();
-            let reply = client.call(&Call::get(format!("/v1/config/diff?stale={stale}{query}"))).await?;
+            let call = Request::new(operations::config::DIFF, [])
+                .query("stale", stale)
+                .optional("from", a)
+                .optional("to", b);
+            let reply = client.call(&call).await?;
             return Ok((
                 String::from_utf8_lossy(&reply.body).into_owned(),
                 self.compare_stored_access(client).await.unwrap_or_default(),
@@ -115,11 +116,12 @@ impl Diff {
     async fn compare_stored_access(&self, client: &Client) -> Option<api::Applied> {
         let from = match &self.a {
             Some(version) => version.clone(),
-            None => fetch::newest_versions(client, "?stale=true").await.ok()?.get(1)?.version.to_string(),
+            None => newest_versions(client, None, true).await.ok()?.get(1)?.version.to_string(),
         };
         let load = async |version: Option<&String>| {
-            let version = version.map(|version| format!("&version={version}")).unwrap_or_default();
-            fetch::text(client, &Call::get(format!("/v1/config?stale=true{version}"))).await.ok()
+            let call =
+                Request::new(operations::config::GET, []).query("stale", true).optional("version", version);
+            fetch::text(client, &call).await.ok()
         };
         compare_access([&load(Some(&from)).await?, &load(self.b.as_ref()).await?])
     }
@@ -136,9 +138,10 @@ impl Diff {
             gogate_config::yaml::parse(&text).map_err(|problem| failed(&[problem]))?;
             return Ok(Side { label: file.to_owned(), text, is_version: false });
         }
-        let version = argument.map(|version| format!("&version={version}")).unwrap_or_default();
-        let path = format!("/v1/config?stale={}{version}", self.stale);
-        let mut text = match fetch::text(client, &Call::get(&path)).await {
+        let call = Request::new(operations::config::GET, [])
+            .query("stale", self.stale)
+            .optional("version", argument);
+        let mut text = match fetch::text(client, &call).await {
             Err(client::Error::Refused { status: 404, .. }) if argument.is_none() => {
                 return Ok(Side { label: "/dev/null".into(), text: String::new(), is_version: true });
             }
@@ -146,11 +149,11 @@ impl Diff {
         };
         // Reading secrets and being denied them are both audited, so request them only if that helps and succeeds.
         if has_redacted_secrets(&text)
-            && fetch::get::<api::Caller>(client, "/v1/caller")
+            && fetch::get(client, &Request::new(operations::node::CALLER, []))
                 .await
                 .is_ok_and(|caller| caller.role == "admin")
         {
-            text = fetch::text(client, &Call::get(format!("{path}&secrets"))).await?;
+            text = fetch::text(client, &call.flag("secrets", true)).await?;
         }
         let label =
             argument.map_or_else(|| "current version".to_owned(), |version| format!("version {version}"));

@@ -5,20 +5,23 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{Problem, named_parts::DEFAULT_PART};
 use serde_json::{Value, json};
 
 use super::{
-    change::RedactedDocument, change_options::CallOptions, get_document_call, impact, patch_call,
-    print_apply_result, submit_change,
+    change::RedactedDocument,
+    change_options::CallOptions,
+    impact, print_apply_result,
+    requests::{brief, get_document_call, patch_call},
+    submit_change,
 };
 use crate::cli::{
     CliError, Format,
     client::{Client, Error},
     connection::Access,
     document_file::{failure, parse_part_name},
-    fetch::{self, get, parse},
+    fetch::{self, Request, get, parse},
     output::printable,
 };
 
@@ -93,20 +96,19 @@ impl Entry {
     }
 
     async fn exists(&self, client: &Client, section: Section) -> Result<bool, CliError> {
-        let part =
-            match fetch::text(client, &fetch::brief(get_document_call(Some(&self.part), None, false, false)))
-                .await
-            {
-                Err(Error::Refused { status: 404, .. }) => return Ok(false),
-                part => part?,
-            };
+        let part = match fetch::text(client, &brief(get_document_call(Some(&self.part), None, false, false)))
+            .await
+        {
+            Err(Error::Refused { status: 404, .. }) => return Ok(false),
+            part => part?,
+        };
         Ok(RedactedDocument::parse(&part).is_some_and(|part| part.has_entry(section.key(), &self.name)))
     }
 
     async fn submit(&self, client: &Client, section: Section, patch: &Value) -> Result<Value, CliError> {
         let mut call = self.options.add_to(patch_call(&self.part, patch.to_string(), self.dry_run));
         if let Section::Routes = section {
-            impact::request_with(&mut call);
+            call = impact::request_with(call);
         }
         Ok(submit_change(client, &call, None).await?)
     }
@@ -159,6 +161,6 @@ impl NewEntry {
 
 /// Returns `None` if the route does not exist, or if the routes cannot be read.
 async fn find_route(client: &Client, name: &str) -> Option<api::Route> {
-    let api::Routes { routes, .. } = get(client, "/v1/routes").await.ok()?;
+    let api::Routes { routes, .. } = get(client, &Request::new(operations::routes::LIST, [])).await.ok()?;
     routes.into_iter().find(|route| route.name == name)
 }

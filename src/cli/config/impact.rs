@@ -2,11 +2,12 @@
 
 use gogate_api as api;
 use gogate_config::named_parts::{DEFAULT_PART, has_named_parts};
-use http::{HeaderName, Method, header};
+use http::HeaderName;
 
+use super::requests::apply_call;
 use crate::cli::{
-    client::{Call, Client, Error},
-    fetch::fetch,
+    client::{Client, Error},
+    fetch::{Request, fetch},
     output::printable,
 };
 
@@ -14,8 +15,8 @@ use crate::cli::{
 const PRINTED_CHANGES_MAX: usize = 10;
 
 /// Makes a change of the document report its impact, as a dry run does.
-pub(super) fn request_with(call: &mut Call) {
-    call.headers.push((HeaderName::from_static("x-gogate-impact"), "true".into()));
+pub(super) fn request_with(call: Request<api::Applied>) -> Request<api::Applied> {
+    call.header(HeaderName::from_static("x-gogate-impact"), "true")
 }
 
 /// Returns the access that a change opens as lines of text.
@@ -56,11 +57,8 @@ pub(super) fn describe(impact: Option<api::Impact>) -> String {
 /// fails, because a diff is also useful for an invalid file or without a quorum.
 pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) -> Option<api::Applied> {
     let part = part.or((!has_named_parts(content)).then_some(DEFAULT_PART));
-    let scope = part.map(|part| format!("/parts/{part}")).unwrap_or_default();
-    let mut call = Call::new(Method::PUT, format!("/v1/config{scope}?dry_run&timeout=3s"));
-    call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
-    call.body = content.to_owned().into();
-    let applied = fetch::<api::Applied>(client, &call).await;
+    let call = apply_call(part, content, true).query("timeout", "3s");
+    let applied = fetch(client, &call).await;
     if let Err(Error::Refused { status: 422, detail, .. }) = &applied {
         let problems: Vec<String> = detail.lines().map(printable).collect();
         eprintln!("warning: `gogate config apply` would refuse this file: {}", problems.join("\n"));

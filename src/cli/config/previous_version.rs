@@ -2,13 +2,13 @@
 
 use gogate_control::rollouts::trials::parse_revert_author;
 
-use crate::cli::{CliError, client::Client, fetch::newest_versions, output::printable};
+use super::requests::newest_versions;
+use crate::cli::{CliError, client::Client, output::printable};
 
 /// Returns the version to restore and the newest version of `part`, or of the whole document. The choice is printed to stderr,
 /// so that stdout stays valid JSON or YAML.
 pub(super) async fn choose(client: &Client, part: Option<&str>) -> Result<(u64, u64), CliError> {
-    let query = part.map(|part| format!("?part={part}")).unwrap_or_default();
-    let versions = newest_versions(client, &query).await?;
+    let versions = newest_versions(client, part, false).await?;
     let [last, previous, ..] = &versions[..] else {
         return Err(CliError::Failed("there is no previous version; nothing was changed".into()));
     };

@@ -3,16 +3,15 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{format_duration, parse_duration};
 use gogate_control::rollouts::secret_watches;
-use http::Method;
 use serde_json::Value;
 
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client, encode},
-    fetch::{fetch, get, parse},
+    client::Client,
+    fetch::{Request, fetch, get, parse},
     output::{Table, or_dash, print, printable, show, text_or_dash},
 };
 
@@ -49,12 +48,10 @@ pub(in crate::cli) fn parse_trial_duration(text: &str) -> Result<Duration, &'sta
 
 impl TrialOptions {
     /// Adds the options to the query of a call that changes the document.
-    pub(super) fn add_to(self, call: &mut Call) {
-        for (name, duration) in [("confirm_within", self.confirm_within), ("watch", self.watch)] {
-            let separator = if call.path.contains('?') { '&' } else { '?' };
-            call.path
-                .extend(duration.map(|duration| format!("{separator}{name}={}ms", duration.as_millis())));
-        }
+    pub(super) fn add_to(self, call: Request<api::Applied>) -> Request<api::Applied> {
+        let in_ms = |duration: Duration| format!("{}ms", duration.as_millis());
+        call.optional("confirm_within", self.confirm_within.map(in_ms))
+            .optional("watch", self.watch.map(in_ms))
     }
 
     /// Follows the trial of an applied change. Progress goes to stderr, so that stdout stays valid JSON or YAML.
@@ -88,11 +85,12 @@ async fn follow_watch(client: &Client, version: u64) -> Result<(), CliError> {
     let mut responded_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let api::Rollouts { trials, decisions, .. } = match get(client, "/v1/rollouts").await {
-            Ok(rollouts) => rollouts,
-            Err(_) if responded_at.elapsed() < OUTAGE_MAX => continue,
-            Err(error) => return Err(unknown(&error.to_string())),
-        };
+        let api::Rollouts { trials, decisions, .. } =
+            match get(client, &Request::new(operations::rollouts::GET, [])).await {
+                Ok(rollouts) => rollouts,
+                Err(_) if responded_at.elapsed() < OUTAGE_MAX => continue,
+                Err(error) => return Err(unknown(&error.to_string())),
+            };
         responded_at = Instant::now();
         if let Some(decision) =
             decisions.iter().find(|decision| decision.version == version && decision.route.is_none())
@@ -136,7 +134,11 @@ pub(in crate::cli) async fn follow_secret_watch(
     };
     while Instant::now() < end {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Ok(api::Rollouts { decisions, .. }) = get(client, "/v1/rollouts").await else { continue };
+        let Ok(api::Rollouts { decisions, .. }) =
+            get(client, &Request::new(operations::rollouts::GET, [])).await
+        else {
+            continue;
+        };
         let Some(api::Decision { verdict, reason, .. }) = decisions.iter().find(is_own) else { continue };
         let (name, outcome) = (&secret.name, verdict.replace("revert_failed", "not reverted"));
         let result =
@@ -166,18 +168,21 @@ async fn report_result(client: &Client, decision: &api::Decision) -> Result<(), 
     // Wait for the nodes, so that the caller's next request is served by the restored version. The result of
     // the watch is the same if that fails. The revert need not be the version after the watched one, because
     // other parts can change during the watch.
-    if let Ok(api::DocumentStatus { version, .. }) = get(client, "/v1/config/status").await {
-        let _ = client.call(&Call::get(format!("/v1/config/status?wait={version}&timeout=3s"))).await;
+    if let Ok(api::DocumentStatus { version, .. }) =
+        get(client, &Request::new(operations::config::STATUS, [])).await
+    {
+        let call = Request::new(operations::config::STATUS, []).query("wait", version).query("timeout", "3s");
+        let _ = client.call(&call).await;
     }
     Err(CliError::Failed(result))
 }
 
 impl Confirm {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let version = self.version.map(|version| format!("&version={version}")).unwrap_or_default();
-        let path = format!("/v1/config/confirm?part={}{version}", encode(&self.part.unwrap_or_default()));
-        let (api::Confirmation { version }, json) =
-            fetch(client, &Call::new(Method::POST, path).once()).await?;
+        let call = Request::new(operations::rollouts::CONFIRM, [])
+            .query("part", self.part.unwrap_or_default())
+            .optional("version", self.version);
+        let (api::Confirmation { version }, json) = fetch(client, &call.once()).await?;
         match output {
             Format::Table => print(&format!("version {version} is confirmed\n")),
             Format::Json | Format::Yaml => show(output, &json, || Table::new(&[])),
@@ -188,7 +193,7 @@ impl Confirm {
 /// `gogate config trials`
 pub(super) async fn list(client: &Client, output: Format) -> Result<(), CliError> {
     let (api::Rollouts { trials, regressions, decisions }, json) =
-        fetch(client, &Call::get("/v1/rollouts")).await?;
+        fetch(client, &Request::new(operations::rollouts::GET, [])).await?;
     show(output, &json, || {
         let mut table =
             Table::new(&["VERSION", "PREVIOUS", "PARTS", "CONFIRM WITHIN", "WATCH", "COMPARISON"]);

@@ -7,21 +7,20 @@ use std::{
     path::Path,
 };
 
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use gogate_config::{
     Problem,
     document::{HOW_TO_HASH_A_KEY, sha256_hash},
     sha256_hex,
     yaml::{self, Node, Style, Value},
 };
-use http::Method;
 use serde_json::json;
 
 use super::csv;
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client},
-    fetch::fetch,
+    client::Client,
+    fetch::{Request, fetch},
     output::{Table, printable, show},
 };
 
@@ -48,16 +47,12 @@ pub(in crate::cli) struct ImportOptions {
 }
 
 impl ImportOptions {
-    fn path(&self) -> String {
-        let flags = [
-            ("&dry_run", self.dry_run),
-            ("&keep_metadata", self.keep_metadata),
-            ("&skip_deleted", self.skip_deleted),
-        ];
-        ["/v1/consumers?timeout=15s"]
-            .into_iter()
-            .chain(flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)))
-            .collect()
+    fn call(&self) -> Request<api::ImportSummary> {
+        Request::new(operations::consumers::IMPORT, [])
+            .query("timeout", "15s")
+            .flag("dry_run", self.dry_run)
+            .flag("keep_metadata", self.keep_metadata)
+            .flag("skip_deleted", self.skip_deleted)
     }
 }
 
@@ -68,7 +63,7 @@ pub(super) async fn run(
     plan: Option<&str>,
     options: &ImportOptions,
 ) -> Result<(), CliError> {
-    let (plans, _) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;
+    let (plans, _) = fetch(client, &Request::new(operations::consumers::LIST_PLANS, [])).await?;
     let plans: Vec<&str> = plans.iter().map(|plan| plan.name.as_str()).collect();
     let consumers = yaml::read_spreadsheet_argument(file).and_then(|text| parse(&text, &plans));
     let consumers =
@@ -86,8 +81,8 @@ pub(super) async fn run(
     });
     let mut total = api::ImportSummary::default();
     for batch in split_into_batches(consumers) {
-        let call = Call::new(Method::POST, options.path()).json(&json!(batch)).once();
-        let (summary, _) = fetch::<api::ImportSummary>(client, &call).await.inspect_err(|_| {
+        let call = options.call().json(&json!(batch)).once();
+        let (summary, _) = fetch(client, &call).await.inspect_err(|_| {
             let first = batch.consumers.first().map(|first| printable(&first.name)).unwrap_or_default();
             eprintln!("the import stopped at the batch that begins with `{first}`, after {} consumers; it can be repeated", total.created + total.updated);
         })?;

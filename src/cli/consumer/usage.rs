@@ -3,14 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
-use gogate_api as api;
-use http::Method;
+use gogate_api::{self as api, internal as operations};
 use serde_json::json;
 
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client, Error, encode},
-    fetch::{fetch, fetch_pages},
+    client::{Client, Error},
+    fetch::{Request, fetch, fetch_pages},
     output::{self, Table, or_dash, printable, show},
 };
 
@@ -87,33 +86,30 @@ fn parse_percentage(text: &str) -> Result<u64, &'static str> {
 
 impl UsageOptions {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let query = self.query();
         if let Some(name) = &self.name {
-            let call = Call::get(format!("/v1/consumers/{}/usage?{query}", encode(name)));
-            let (usage, value) = fetch::<api::Usage>(client, &call).await?;
+            let call = self.add_selection_to(Request::new(operations::consumers::GET_USAGE, [name]));
+            let (usage, value) = fetch(client, &call).await?;
             self.check_targets(&usage)?;
             let is_detailed = self.by_plan || self.by_model || self.by_target || !self.metadata.is_empty();
             return show(output, &value, || {
                 if is_detailed { self.table(&[usage]) } else { history_table(&usage, self.tokens) }
             });
         }
-        let path = format!("/v1/usage?{query}");
+        let call = self.add_selection_to(Request::new(operations::consumers::LIST_USAGE, []));
         if self.csv {
-            let flags = [
-                (self.by_plan, "&by_plan"),
-                (self.by_model, "&by_model"),
-                (self.by_target, "&by_target"),
-                (self.tokens, "&tokens"),
-            ];
-            let flags: String =
-                flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
-            let reply = client.call(&Call::get(format!("{path}&format=csv{flags}"))).await?;
+            let call = call
+                .query("format", "csv")
+                .flag("by_plan", self.by_plan)
+                .flag("by_model", self.by_model)
+                .flag("by_target", self.by_target)
+                .flag("tokens", self.tokens);
+            let reply = client.call(&call).await?;
             return output::write(&reply.body).map(drop);
         }
         if let Some(percent) = self.above.filter(|_| self.watch) {
-            return print_crossings(client, output, &path, percent).await;
+            return print_crossings(client, output, &call, percent).await;
         }
-        let (all, value) = fetch_pages::<api::Usage>(client, &path, "consumer").await?;
+        let (all, value) = fetch_pages(client, &call, "consumer").await?;
         all.iter().try_for_each(|usage| self.check_targets(usage))?;
         show(output, &value, || self.table(&all))
     }
@@ -127,11 +123,13 @@ impl UsageOptions {
         Ok(())
     }
 
-    fn query(&self) -> String {
-        let metadata: String =
-            self.metadata.iter().map(|name| format!("&metadata={}", encode(name))).collect();
-        let above = self.above.map(|percent| format!("&above={percent}")).unwrap_or_default();
-        format!("per={}&ago={}{metadata}{above}", self.per.as_deref().unwrap_or_default(), self.ago)
+    /// Adds the query parameters that select the period, the metadata and the consumers.
+    fn add_selection_to<R>(&self, call: Request<R>) -> Request<R> {
+        let call = call.query("per", self.per.as_deref().unwrap_or_default()).query("ago", self.ago);
+        self.metadata
+            .iter()
+            .fold(call, |call, name| call.query("metadata", name))
+            .optional("above", self.above)
     }
 
     fn table(&self, all: &[api::Usage]) -> Table {
@@ -290,12 +288,17 @@ impl<'a> Crossing<'a> {
     }
 }
 
-/// Prints the consumers that `path` lists, and then each consumer that reaches `percent` of a quota. The command polls, so that
+/// Prints the consumers that `call` lists, and then each consumer that reaches `percent` of a quota. The command polls, so that
 /// it prints nothing twice when it has to change to another node.
-async fn print_crossings(client: &Client, output: Format, path: &str, percent: u64) -> Result<(), CliError> {
+async fn print_crossings(
+    client: &Client,
+    output: Format,
+    call: &Request<Vec<api::Usage>>,
+    percent: u64,
+) -> Result<(), CliError> {
     let mut printed: Option<BTreeSet<_>> = None;
     loop {
-        match fetch_pages::<api::Usage>(client, path, "consumer").await {
+        match fetch_pages(client, call, "consumer").await {
             Ok((all, _)) => {
                 let crossings: Vec<_> =
                     all.iter().flat_map(|usage| Crossing::all_of(usage, percent)).collect();
@@ -325,11 +328,9 @@ impl CreditOptions {
             reset: self.reset.then_some(true),
             reason: self.reason,
         };
-        let call =
-            Call::new(Method::PUT, format!("/v1/consumers/{}/credits/{}", encode(&self.name), encode(&id)));
-        let (result, value) = fetch::<api::CreditResult>(client, &call.json(&json!(credit)).once())
-            .await
-            .inspect_err(|error| {
+        let call = Request::new(operations::consumers::CREDIT_USAGE, [&self.name, &id]);
+        let (result, value) =
+            fetch(client, &call.json(&json!(credit)).once()).await.inspect_err(|error| {
                 if !matches!(error, Error::Refused { status: ..500, .. }) {
                     eprintln!("to try again without crediting twice, add --id {}", printable(&id));
                 }

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use gogate_api as api;
+use gogate_api::{self as api, internal as operations};
 use serde_json::json;
 
 use crate::cli::{
     CliError, Format,
-    client::{Call, Client, Error, encode, instance_path},
-    fetch::fetch,
+    client::{Client, Error},
+    fetch::{Request, fetch, get},
     output::{printable, report},
 };
 
@@ -47,7 +47,7 @@ impl Wait {
                 poll(output, &id, "healthy", timeout, async || health_obstacle(client, &id).await).await
             }
             Condition::Drained => {
-                let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
+                let (instance, _) = fetch(client, &Request::new(operations::services::GET, [&id])).await?;
                 until_drained(client, output, &instance, timeout).await
             }
         }
@@ -87,7 +87,8 @@ async fn poll(
 }
 
 async fn health_obstacle(client: &Client, id: &str) -> Result<Option<String>, CliError> {
-    let instance: api::Instance<'_> = match client.call(&Call::get(instance_path(id))).await {
+    let instance: api::Instance<'_> = match client.call(&Request::new(operations::services::GET, [id])).await
+    {
         Err(Error::Refused { status: 404, .. }) => return Ok(Some("the instance is not registered".into())),
         Err(Error::Refused { status: 503, detail, .. }) => return Ok(Some(detail)),
         reply => {
@@ -135,7 +136,8 @@ fn warn_of_missing_nodes(names: &[String], consequence: &str) {
 }
 
 async fn endpoint_use(client: &Client, instance: &api::Instance<'_>) -> Result<api::EndpointUse, CliError> {
-    let path =
-        format!("/v1/backends/use?service={}&address={}", encode(&instance.name), encode(&instance.address));
-    Ok(fetch(client, &Call::get(path)).await?.0)
+    let call = Request::new(operations::backends::ENDPOINT_USE, [])
+        .query("service", &instance.name)
+        .query("address", &instance.address);
+    Ok(get(client, &call).await?)
 }

@@ -10,9 +10,12 @@ use std::{
 
 use bytes::Bytes;
 use clap::Args;
-use gogate_api as api;
+use gogate_api::{
+    self as api,
+    internal::{self as operations, Operation},
+};
 use gogate_site::{manifest::encode_submitted, pack::PackEncoder};
-use http::{Method, header};
+use http::header;
 use serde_json::Value;
 
 use super::{
@@ -22,8 +25,8 @@ use super::{
 };
 use crate::cli::{
     CliError,
-    client::{Call, Client, Error, encode},
-    fetch::{fetch, get},
+    client::{Client, Error},
+    fetch::{Request, fetch, get},
     output::printable,
 };
 
@@ -46,8 +49,8 @@ pub(in crate::cli) struct Publish {
     part: Option<String>,
 }
 
-pub(super) fn site_path(name: &str, action: &str) -> String {
-    format!("/v1/sites/{}{action}?timeout={SERVER_TIMEOUT}", encode(name))
+pub(super) fn site_call<R>(operation: Operation<R, 1>, name: &str) -> Request<R> {
+    Request::new(operation, [name]).query("timeout", SERVER_TIMEOUT)
 }
 
 /// A publication in progress.
@@ -102,19 +105,17 @@ impl Publish {
 }
 
 impl Publication<'_> {
-    fn call_with_manifest(&self, method: Method, action: &str) -> Call {
-        let part =
-            self.options.part.as_ref().map(|part| format!("&part={}", encode(part))).unwrap_or_default();
-        let mut call =
-            Call::new(method, format!("{}{part}", site_path(&self.options.name, action))).repeatable();
-        call.headers.push((header::CONTENT_TYPE, "application/json".into()));
-        call.body = self.manifest.clone();
-        call
+    fn call_with_manifest<R>(&self, operation: Operation<R, 1>) -> Request<R> {
+        site_call(operation, &self.options.name)
+            .optional("part", self.options.part.as_ref())
+            .header(header::CONTENT_TYPE, "application/json")
+            .with_body(self.manifest.clone())
+            .repeatable()
     }
 
     async fn attempt(&mut self) -> Result<(api::Site, Value), Error> {
         let (api::MissingContents { missing, hints }, _) =
-            fetch(self.client, &self.call_with_manifest(Method::POST, "/missing")).await?;
+            fetch(self.client, &self.call_with_manifest(operations::sites::FIND_MISSING)).await?;
         for hint in hints.iter().filter(|_| self.upload_bytes_min.is_none()) {
             eprintln!("hint: {}", printable(hint));
         }
@@ -129,7 +130,7 @@ impl Publication<'_> {
         if !new.is_empty() {
             self.upload(&new).await?;
         }
-        let (client, switch) = (self.client, self.call_with_manifest(Method::PUT, ""));
+        let (client, switch) = (self.client, self.call_with_manifest(operations::sites::PUBLISH));
         tokio::select! {
             result = fetch(client, &switch) => result,
             never = self.follow_copies() => never,
@@ -139,8 +140,8 @@ impl Publication<'_> {
     async fn upload(&self, files: &[&LocalFile]) -> Result<(), Error> {
         let pack = PackEncoder::new(files.iter().map(|file| (file.content, file.source.clone())), 0);
         let (total, mut sent, mut progress) = (pack.bytes_left(), 0, Progress::new());
-        let mut call = Call::new(Method::POST, site_path(&self.options.name, "/contents"));
-        call.headers.push((header::CONTENT_TYPE, "application/octet-stream".into()));
+        let call = site_call(operations::sites::UPLOAD, &self.options.name)
+            .header(header::CONTENT_TYPE, "application/octet-stream");
         let chunks = pack.inspect(|chunk| {
             sent += chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
             progress.show_share(sent, total);
@@ -158,8 +159,8 @@ impl Publication<'_> {
         loop {
             tokio::time::sleep(PROGRESS_INTERVAL).await;
             // A node of release 0.4.0 refuses this call, and the command then shows no progress.
-            let sites: Vec<api::Site> =
-                get(self.client, "/v1/sites?stale&progress").await.unwrap_or_default();
+            let call = Request::new(operations::sites::LIST, []).flag("stale", true).flag("progress", true);
+            let sites = get(self.client, &call).await.unwrap_or_default();
             let mut nodes = Vec::new();
             for copy in
                 sites.into_iter().filter(|site| site.name == self.options.name).flat_map(|site| site.copying)
