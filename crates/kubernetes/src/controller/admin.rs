@@ -1,4 +1,7 @@
 //! The controller's calls to gogate's admin API.
+//!
+//! This file has its own paths and response types, because `gogate_api` depends on the gRPC code, which the controller
+//! must not link.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
