@@ -9,7 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cli;
+mod compat;
 pub mod node;
-mod released;
 
-pub use self::released::{client, config, console, control, import, proxy, takeover, telemetry};
+pub use self::compat::released::{client, config, console, control, import, proxy, takeover, telemetry};

@@ -24,8 +24,8 @@ use tonic::{
 };
 
 use super::{
+    compat::legacy_peers::LegacyPeers,
     latency::LatencyTracker,
-    legacy_peers::LegacyPeers,
     stream::{AuthMethod, Connector, PeerChannel},
     wire::{
         CLUSTER_UUID_HEADER, FLOW_CONTROL_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,

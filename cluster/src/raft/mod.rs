@@ -9,13 +9,13 @@
 
 mod calls;
 mod compaction;
+mod compat;
 mod convert;
 mod fence;
 mod handshake;
 mod held_state;
 mod latency;
 mod learner;
-mod legacy_peers;
 mod links;
 mod liveness;
 mod log_limits;

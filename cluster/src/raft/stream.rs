@@ -41,8 +41,8 @@ use tonic::{
 };
 
 use super::{
+    compat::legacy_peers::LegacyPeers,
     handshake::{self, HandshakeError},
-    legacy_peers::LegacyPeers,
 };
 use crate::{
     platform::{self, Listener, Socket},

@@ -12,12 +12,12 @@
 
 pub mod access_log;
 pub mod clock;
+mod compat;
 #[cfg(test)]
 #[path = "../../../benches/cost.rs"]
 mod cost;
 pub mod failures;
 pub mod histogram;
-mod log_filter;
 mod log_format;
 pub mod log_writer;
 pub mod logins;
@@ -64,7 +64,7 @@ fn build_subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     has_colours: bool,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, String> {
-    let level = log_filter::with_moved_modules(&log.level);
+    let level = compat::log_filter::with_moved_modules(&log.level);
     let filter =
         EnvFilter::try_new(format!("{LIBRARY_LOG_LEVELS},{AUDIT}=info,{level}")).map_err(|error| {
             format!("log.level: `{}` is not a filter: {error}; use info, or gogate=debug,warn", log.level)

@@ -82,7 +82,7 @@ const RULES: &[ForbiddenTextRule] = &[
         under: "crates",
         except: &[
             "crates/telemetry/src/metrics.rs",
-            "crates/telemetry/src/log_filter.rs",
+            "crates/telemetry/src/compat/log_filter.rs",
             "crates/kubernetes",
         ],
         why: METRIC_NAMES_REASON,

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 /// The addresses of the members that may run release 0.1.0.
 #[derive(Debug, Default)]
-pub(super) struct LegacyPeers {
+pub(in crate::raft) struct LegacyPeers {
     addresses: Mutex<PeerAddresses>,
 }
 
@@ -25,11 +25,11 @@ struct PeerAddresses {
 }
 
 impl LegacyPeers {
-    pub(super) fn set_member_addresses(&self, members: BTreeSet<String>) {
+    pub(in crate::raft) fn set_member_addresses(&self, members: BTreeSet<String>) {
         self.addresses.lock().members = members;
     }
 
-    pub(super) fn record_handshake(&self, address: &str) {
+    pub(in crate::raft) fn record_handshake(&self, address: &str) {
         let mut addresses = self.addresses.lock();
         if !addresses.with_handshake.contains(address) {
             addresses.with_handshake.insert(address.to_owned());
@@ -38,12 +38,12 @@ impl LegacyPeers {
 
     /// Forgets all completed handshakes, because release 0.1.0 is still in use and other members may be
     /// rolled back to it.
-    pub(super) fn forget_handshakes(&self) {
+    pub(in crate::raft) fn forget_handshakes(&self) {
         self.addresses.lock().with_handshake.clear();
     }
 
     /// Returns whether the node at `address` may be called without a handshake.
-    pub(super) fn may_skip_handshake(&self, address: &str) -> bool {
+    pub(in crate::raft) fn may_skip_handshake(&self, address: &str) -> bool {
         let addresses = self.addresses.lock();
         addresses.members.contains(address) && !addresses.with_handshake.contains(address)
     }

@@ -3,7 +3,7 @@
 //! In storage formats 4 to 6, such text is literal. A cluster that leaves these formats for format 8 or later escapes
 //! the text in all its versions. Until then, nodes escape a version each time that they compile it.
 
-use super::{Change, ChangeKind, State, config::content_hash, types::Version};
+use crate::{Change, ChangeKind, State, config::content_hash, types::Version};
 
 /// The text that later formats interpret. This list is part of the effect of a command, and must not change.
 const REFERENCE_OPENERS: [&str; 2] = ["${secret:", "${var:"];
@@ -32,7 +32,7 @@ impl State {
     }
 
     /// Migrates the stored documents. Call it before the format is raised to `new_format`.
-    pub(super) fn escape_literal_references(&mut self, new_format: u8, changes: &mut Vec<Change>) {
+    pub(crate) fn escape_literal_references(&mut self, new_format: u8, changes: &mut Vec<Change>) {
         if !self.has_literal_references() || new_format < MIGRATED_SINCE {
             return;
         }

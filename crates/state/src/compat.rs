@@ -1,0 +1,4 @@
+//! Code that exists only for earlier releases.
+
+mod deprecated;
+mod literal_references;
