@@ -14,17 +14,13 @@ pub fn prefers_html(headers: &HeaderMap) -> bool {
     offset_of(b"text/html").is_some_and(|html| offset_of(b"json").is_none_or(|json| html < json))
 }
 
-/// Renders an error page. The first letter of `detail` is capitalized.
-pub fn render_error_page(status: StatusCode, detail: &str, request_id: &str) -> String {
-    render_page(status, detail, "", request_id)
-}
-
 /// Renders a paragraph with a link, for the `actions` of [`render_page`].
 pub fn link(label: &str, url: &str) -> String {
     format!("<p><a href=\"{}\">{}</a></p>", escape(url), escape(label))
 }
 
-/// Like [`render_error_page`], with links or forms that lead on. `actions` is HTML, so its values must be escaped.
+/// Renders a page that reports `status`. The first letter of `detail` is capitalized. `actions` is the HTML of links or forms
+/// that lead on, so its values must be escaped.
 pub fn render_page(status: StatusCode, detail: &str, actions: &str, request_id: &str) -> String {
     let (code, title) = (status.as_str(), status.canonical_reason().unwrap_or("Error"));
     let mut letters = detail.chars();
@@ -72,7 +68,7 @@ mod tests {
     #[test]
     fn the_request_id_is_html_escaped() {
         let page =
-            render_error_page(StatusCode::BAD_GATEWAY, "no endpoint took the connection", "<script>&'\"");
+            render_page(StatusCode::BAD_GATEWAY, "no endpoint took the connection", "", "<script>&'\"");
         assert!(page.contains("<code>&lt;script&gt;&amp;&#39;&quot;</code>"), "{page}");
         assert!(page.contains("<p>No endpoint took the connection.</p>"), "{page}");
     }
