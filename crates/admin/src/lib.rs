@@ -20,6 +20,7 @@
 
 pub mod auth;
 mod call;
+mod compat;
 pub mod console;
 pub mod consul;
 pub mod context;

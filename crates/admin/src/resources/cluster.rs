@@ -1,7 +1,6 @@
 //! The calls for the status, the members and the backups of the cluster.
 
 mod backup;
-mod backup_syntax;
 mod members;
 mod restore_losses;
 mod restore_report;

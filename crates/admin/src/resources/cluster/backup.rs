@@ -19,12 +19,12 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
 use super::{
-    backup_syntax::escape_literal_references,
     restore_losses::RestoreLosses,
     restore_report::{FinishedRestore, PreviousState, RestoreForecast, current_document},
 };
 use crate::{
     call::{Request, body::read_body_until, invocation::Invocation, query::time_left},
+    compat::backup_syntax::escape_literal_references,
     context::Context,
     error::ApiError,
     resources::{

@@ -13,7 +13,7 @@ use gogate_control::secrets::stored::is_stored_secret;
 const SENDING_KEYS: [&str; 4] = ["health_check", "request_headers", "respond", "response_headers"];
 
 /// Escapes the literal references in the versions of `backup`. Call it on a blocking thread.
-pub(super) fn escape_literal_references(backup: &mut Backup) {
+pub(crate) fn escape_literal_references(backup: &mut Backup) {
     if backup.sealed.iter().flat_map(|sealed| &sealed.values).any(|(name, _)| is_stored_secret(name)) {
         return;
     }
