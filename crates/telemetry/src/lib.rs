@@ -116,13 +116,14 @@ mod tests {
     fn a_filter_with_released_module_paths_selects_the_moved_modules() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let level =
-            "warn,gogate::proxy::net=error,gogate::proxy=debug,gogate::control::admin::handlers=info".into();
+            "warn,gogate::proxy::net=error,gogate::proxy=debug,gogate::control::admin::handlers=info,gogate_proxy::policy=warn".into();
         let log = LogConfig { level, json: false, access: AccessTarget::Off, disk_reserve: 0 };
         let subscriber = build_subscriber(&log, Arc::new(file.reopen().unwrap()), false).unwrap();
         tracing::subscriber::with_default(subscriber, || {
             tracing::debug!(target: "gogate_proxy::upstream", "upstream");
             tracing::debug!(target: "gogate_http::framing::http2", "framing");
             tracing::warn!(target: "gogate_http::net::relay", "relay");
+            tracing::info!(target: "gogate_proxy::auth::jwt::jwks", "jwks");
             tracing::info!(target: "gogate_admin::resources::config", "handler");
             tracing::info!(target: "gogate_admin::server", "server");
             tracing::info!(target: "gogate_control::publish", "publish");
