@@ -2,7 +2,7 @@
 //!
 //! [`Proxy`] owns the worker threads and their routing table. It does not depend on the cluster or the
 //! control plane. Requests are decided from local memory, except under a rate limit too small to divide among
-//! nodes, for which a request waits up to 0.1 s for another node. ARCHITECTURE.md lists the layers, and
+//! nodes, for which a request waits up to 0.1 s for another node. The crate's README lists the layers, and
 //! `tests/it/project/imports.rs` enforces them. The modules `framing`, `head`, `net` and `worker` are in [`gogate_http`].
 //!
 //! The control plane compiles a [`RoutingTable`] and passes it to [`Proxy::publish`]. It also uses [`reloading`] for

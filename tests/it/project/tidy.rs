@@ -154,8 +154,21 @@ fn every_module_has_a_doc_comment() {
 fn markdown_links_resolve_to_files_and_headings() {
     let link = Regex::new(r"\]\(([^)\s:]+)\)").unwrap();
     let mut broken = Vec::new();
-    let folders = ["", ".ci", "client", "benches", "k6", "jepsen-lite", "cluster/tests/sim", "tests/e2e"]
-        .map(|folder| root().join(folder));
+    let folders = [
+        "",
+        ".ci",
+        "client",
+        "benches",
+        "k6",
+        "jepsen-lite",
+        "cluster",
+        "cluster/tests/sim",
+        "crates/control",
+        "crates/kubernetes",
+        "crates/proxy",
+        "tests/e2e",
+    ]
+    .map(|folder| root().join(folder));
     for page in folders
         .iter()
         .flat_map(|folder| std::fs::read_dir(folder).unwrap())
