@@ -44,7 +44,8 @@ impl Failures {
         let (response, value) = fetch(client, &call).await?;
         show(output, &value, || failures_table(&response))?;
         if response.failures.is_empty() {
-            let is_filtered = filters.iter().any(|(_, value)| value.is_some());
+            let is_filtered = self.status.is_some()
+                || [&self.id, &self.node, &self.route, &self.service].iter().any(|filter| filter.is_some());
             eprintln!(
                 "{}",
                 if is_filtered {

@@ -288,7 +288,7 @@ fn a_compressed_response_is_counted_and_a_quoted_key_is_masked() {
 #[test]
 fn an_http2_endpoint_receives_its_own_authority() {
     let provider = Provider::start(200, "", COMPLETION);
-    let inner = Gateway::start(&crate::harness::upstream::document(&[provider.address]));
+    let inner = Gateway::start(&harness::upstream::document(&[provider.address]));
     let text = document(&[("cloud", inner.address())], "models: { fast: [{ service: cloud }] }", "");
     let document = yaml(&text.replace("provider: {", "protocol: h2c, provider: { header: X-API-Key,"));
     let gateway = Gateway::start(&document);

@@ -23,14 +23,13 @@ use gogate_http::{
 use http::{HeaderValue, StatusCode, Uri};
 
 use self::forward::{ForwardOptions, UpstreamResponse, forward};
-use super::record::{redirect_loops::UrlHash, request_summary::Target};
+use super::{
+    context::RequestContext,
+    record::{self, redirect_loops::UrlHash, request_summary::Target},
+    reply::{EndpointBody, Reply, ReplyBody},
+    state::Exchange,
+};
 use crate::{
-    exchange::{
-        context::RequestContext,
-        record,
-        reply::{EndpointBody, Reply, ReplyBody},
-        state::Exchange,
-    },
     routing::action::{Action, local::ActionRequest},
     upstream::{LocalUpstream, body::RequestBody, outgoing::OutgoingRequest},
 };

@@ -16,8 +16,10 @@ use gogate_http::{
 };
 use http::{header, response};
 
-use super::actions::{private_connections::PrivateConnections, waiting::address_key};
-use crate::exchange::server::Server;
+use super::{
+    actions::{private_connections::PrivateConnections, waiting::address_key},
+    server::Server,
+};
 
 /// Maximum connection ages vary by up to a tenth, so that clients do not all reconnect at once.
 const CONNECTION_AGE_JITTER_DIVISOR: u32 = 10;

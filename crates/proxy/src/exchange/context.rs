@@ -13,11 +13,11 @@ use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
 use super::{
     body::grpc_web::GrpcWeb,
+    client::Client,
     lookup::find_route::request_host,
-    record::{redirect_loops::UrlHash, request_summary::Target},
+    record::{Record, redirect_loops::UrlHash, request_summary::Target},
 };
 use crate::{
-    exchange::{client::Client, record::Record},
     policy::{ResponsePolicies, ShareEdits},
     routing::view::View,
 };

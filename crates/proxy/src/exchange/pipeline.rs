@@ -8,38 +8,33 @@ use http::request::Parts;
 use super::{
     actions::{self, upgrade},
     admission::{bans, memory},
+    client::Client,
+    context::RequestContext,
     input::reader::ClientBody,
     lookup::{automatic_https, find_route, login, protected_resource},
+    reply::Reply,
     reroute::internal_redirect,
-};
-use crate::{
-    auth::recovery,
-    exchange::{
-        client::Client,
-        context::RequestContext,
-        reply::Reply,
-        response::ClientResponse,
-        routed::RoutedRequest,
-        stage::{Next, Stage, StageFuture},
-        stages::{
-            affinity::Affinity,
-            authentication::Authentication,
-            buffer::Buffer,
-            cache::{Cache, Invalidation},
-            compression::Compression,
-            error_service::ErrorService,
-            ext_proc::ExternalProcessing,
-            file_or_service::FileOrService,
-            mirrors::Mirrors,
-            models::{ModelAdmission, ModelTargets},
-            policies::{PoliciesAfterAuthentication, PoliciesBeforeAuthentication, RemoteRateLimits},
-            script_links::ScriptLinks,
-            traffic_split::TrafficSplit,
-        },
-        state::Exchange,
+    response::ClientResponse,
+    routed::RoutedRequest,
+    stage::{Next, Stage, StageFuture},
+    stages::{
+        affinity::Affinity,
+        authentication::Authentication,
+        buffer::Buffer,
+        cache::{Cache, Invalidation},
+        compression::Compression,
+        error_service::ErrorService,
+        ext_proc::ExternalProcessing,
+        file_or_service::FileOrService,
+        mirrors::Mirrors,
+        models::{ModelAdmission, ModelTargets},
+        policies::{PoliciesAfterAuthentication, PoliciesBeforeAuthentication, RemoteRateLimits},
+        script_links::ScriptLinks,
+        traffic_split::TrafficSplit,
     },
-    routing::view::View,
+    state::Exchange,
 };
+use crate::{auth::recovery, routing::view::View};
 
 /// Generates the functions that run a list of stages. Only a stage that selects the request allocates a future.
 macro_rules! stages {

@@ -20,19 +20,15 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request
 use super::{
     actions::upgrade::{self, Tunnel},
     body::response::ResponseBody,
+    client::Client,
+    context::RequestContext,
     record::{
         redirect_loops::{self, UrlHash},
         request_summary::Target,
     },
+    reply::{BodyOrigin, EndpointBody, PolicyResponse, Reply, ReplyBody, TransformedBody},
 };
-use crate::{
-    exchange::{
-        client::Client,
-        context::RequestContext,
-        reply::{BodyOrigin, EndpointBody, PolicyResponse, Reply, ReplyBody, TransformedBody},
-    },
-    upstream::connection::Connection,
-};
+use crate::upstream::connection::Connection;
 
 /// The response for the client, and the tunnel that follows it after an upgrade.
 pub(crate) type ClientResponse = (Response<Box<ResponseBody>>, Option<Box<Tunnel>>);

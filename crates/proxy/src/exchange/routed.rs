@@ -16,12 +16,13 @@ use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 
 use super::{
     actions::upgrade::{self, UpgradeRequest},
+    client::Client,
+    context::RequestContext,
     input::reader::ClientBody,
     lookup::find_route::{PreflightAmbiguity, RouteMatch, Target, preflight_method, request_host},
 };
 use crate::{
     auth::credential::remove_reserved_headers,
-    exchange::{client::Client, context::RequestContext},
     policy::{self, RoutePolicies},
     routing::{
         action::{Action, CompiledRoute},

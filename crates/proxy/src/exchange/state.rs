@@ -12,18 +12,16 @@ use http::{HeaderMap, header, request::Parts};
 use super::{
     actions::forward::ForwardOptions,
     body::{grpc_web::GrpcWeb, reader::BodyReader, upload::Upload},
+    client::Client,
+    context::RequestContext,
     input::reader::ClientBody,
     lookup::find_route::PreflightAmbiguity,
+    record::{Record, http_version_name},
     reroute::{client_target, resource_protection::ResourceProtection},
+    routed::RoutedRequest,
     stages::models::dispatch::ModelDispatch,
 };
 use crate::{
-    exchange::{
-        client::Client,
-        context::RequestContext,
-        record::{Record, http_version_name},
-        routed::RoutedRequest,
-    },
     files::{request::FileRequest, route::FileRoute},
     policy::{Caller, PolicyInput, ResponsePolicies, RoutePolicies, Sender},
     routing::{action::Action, view::View},

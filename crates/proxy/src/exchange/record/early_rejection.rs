@@ -18,14 +18,8 @@ use gogate_telemetry::{
 };
 use http::{HeaderMap, HeaderValue, Response, Version};
 
-use super::{logged_headers, provenance::Responder};
-use crate::{
-    exchange::{
-        client::Client,
-        record::{http_version_name, logged_response_headers},
-    },
-    policy::CredentialRedactor,
-};
+use super::{http_version_name, logged_headers, logged_response_headers, provenance::Responder};
+use crate::{exchange::client::Client, policy::CredentialRedactor};
 
 /// Reports the rejection of an HTTP/1 connection, and returns the serialized response.
 pub(crate) fn reject_http1(
