@@ -6,9 +6,7 @@ use std::collections::HashMap;
 
 use super::{MARK, RedactionRule, is_redaction_placeholder, redacted_form, visit_secrets};
 use crate::{
-    document::policy::PolicyKeys,
     given::child,
-    table::Table,
     yaml::{Node, Value},
 };
 
@@ -32,22 +30,22 @@ pub(super) fn counterparts<'a>(key: &str, old: &'a [Node], new: &[Node]) -> Vec<
     match key {
         "routes" => pairing.pair_routes(),
         "policies" => pairing.pair_policies(),
-        _ => pairing.pair_by_name(usize::MAX),
+        _ => pairing.pair_by_name(),
     }
     pairing.pairs.into_iter().map(|index| Some(&old[index?])).collect()
 }
 
 impl Pairing<'_, '_> {
-    /// Pairs the remaining items with one name in order, if there are equally many old and new ones, and at most `count_max`.
-    fn pair_by_name(&mut self, count_max: usize) {
+    /// Pairs the items with one name in order, if there are equally many old and new ones.
+    fn pair_by_name(&mut self) {
         let mut groups = HashMap::<_, (Vec<_>, Vec<_>)>::new();
-        for (index, item) in self.old.iter().enumerate().filter(|(index, _)| !self.is_taken[*index]) {
+        for (index, item) in self.old.iter().enumerate() {
             groups.entry(item_name(item)).or_default().0.push(index);
         }
-        for (index, item) in self.new.iter().enumerate().filter(|(index, _)| self.pairs[*index].is_none()) {
+        for (index, item) in self.new.iter().enumerate() {
             groups.entry(item_name(item)).or_default().1.push(index);
         }
-        for (old, new) in groups.into_values().filter(|(old, _)| old.len() <= count_max) {
+        for (old, new) in groups.into_values() {
             self.pair_in_order(&old, &new);
         }
     }
@@ -60,9 +58,10 @@ impl Pairing<'_, '_> {
 
     /// Pairs routes by name. A name can move from one route to another, so if the edit changes the identity of any route with secrets,
     /// a route with placeholders in its own policies must be unchanged, or be the only route with secrets that the edit concerns.
+    /// That route must either keep its name, or change nothing else and take a name that no route had.
     fn pair_routes(&mut self) {
         let (old, new) = (self.old, self.new);
-        self.pair_by_name(usize::MAX);
+        self.pair_by_name();
         let (former, edited) = self.edited_routes(has_same_identity);
         if former.is_empty() && edited.is_empty() {
             return;
@@ -70,16 +69,17 @@ impl Pairing<'_, '_> {
         let (former, edited) = self.edited_routes(has_same_settings);
         edited.iter().for_each(|index| self.pairs[*index] = None);
         let (&[before], &[now]) = (&former[..], &edited[..]) else { return };
-        let (route, others) = (&new[now], old[..before].iter().chain(&old[before + 1..]));
-        let is_equal = |key: &&str| agrees(route, &old[before], key);
-        let is_related = ROUTE_IDENTITY.iter().any(|key| child(route, key).is_some() && is_equal(key));
-        // A route with a new name and other new settings may be a copy of any route whose policy looks the same.
-        let is_recognised = is_equal(&"name") || ROUTE_IDENTITY[1..].iter().all(is_equal);
-        let may_be_copy = |policy| {
-            !(is_recognised && has_policy(&old[before], policy))
-                && others.clone().any(|other| has_policy(other, policy))
+        let (route, previous) = (&new[now], &old[before]);
+        let is_same_route = if item_name(route) == item_name(previous) {
+            // An edited policy that looks like the policy of another route may be a copy of that one.
+            redacted_policies(route).all(|policy| {
+                has_policy(previous, policy) || !old.iter().any(|other| has_policy(other, policy))
+            })
+        } else {
+            differs_only_in(&["name", "part"], route, previous)
+                && old.iter().all(|other| item_name(other) != item_name(route))
         };
-        if is_related && !redacted_policies(route).any(may_be_copy) {
+        if is_same_route {
             self.pairs.iter_mut().for_each(|pair| _ = pair.take_if(|other| *other == before));
             self.pairs[now] = Some(before);
         }
@@ -117,7 +117,35 @@ impl Pairing<'_, '_> {
                 self.pair_in_order(&candidates, &rivals);
             }
         }
-        self.pair_by_name(1);
+        self.pair_by_kind();
+    }
+
+    /// Pairs a remaining new policy with a remaining old one if no other remaining policy has any of its kinds with secrets.
+    fn pair_by_kind(&mut self) {
+        let (old, new) = (self.old, self.new);
+        let mut holders = HashMap::<_, (Vec<_>, usize)>::new();
+        for index in (0..old.len()).filter(|index| !self.is_taken[*index]) {
+            entries(&old[index]).for_each(|(kind, _)| holders.entry(kind).or_default().0.push(index));
+        }
+        let unpaired: Vec<_> = (0..new.len()).filter(|index| self.pairs[*index].is_none()).collect();
+        for (kind, _) in unpaired.iter().flat_map(|index| entries(&new[*index])) {
+            holders.entry(kind).or_default().1 += 1;
+        }
+        for index in unpaired {
+            let mut sources = entries(&new[index])
+                .filter(|(kind, _)| !holders[kind].0.is_empty())
+                .filter(|(kind, value)| has_secret(value, policy_rule().child(kind), |_, _| true))
+                .map(|(kind, _)| match &holders[kind] {
+                    (before, 1) if before.len() == 1 => Some(before[0]),
+                    _ => None,
+                });
+            if let Some(Some(before)) = sources.next()
+                && sources.all(|other| other == Some(before))
+                && !self.is_taken[before]
+            {
+                self.pair_in_order(&[before], &[index]);
+            }
+        }
     }
 }
 
@@ -158,9 +186,12 @@ fn has_same_identity(new: &Node, old: &Node) -> bool {
 
 /// Ignores `part`, which only some of the routes in a patched text have.
 fn has_same_settings(new: &Node, old: &Node) -> bool {
-    let (Value::Map(new_pairs), Value::Map(old_pairs)) = (&new.value, &old.value) else { return false };
-    let mut keys = new_pairs.iter().chain(old_pairs).filter_map(|(key, _)| key.scalar_text());
-    new_pairs.len().abs_diff(old_pairs.len()) <= 1 && keys.all(|key| key == "part" || agrees(new, old, key))
+    differs_only_in(&["part"], new, old)
+}
+
+fn differs_only_in(ignored: &[&str], new: &Node, old: &Node) -> bool {
+    entries(new).count().abs_diff(entries(old).count()) <= 1
+        && entries(new).chain(entries(old)).all(|(key, _)| ignored.contains(&key) || agrees(new, old, key))
 }
 
 fn agrees(new: &Node, old: &Node, key: &str) -> bool {
@@ -191,13 +222,12 @@ fn looks_alike(new: &Node, old: &Node, rule: RedactionRule) -> bool {
     }
 }
 
-/// A policy inside a route has no name, and is identified by its first key.
 fn item_name(item: &Node) -> &str {
-    let first_key = if let Value::Map(pairs) = &item.value {
-        pairs.first().and_then(|(key, _)| key.scalar_text())
-    } else {
-        None
-    };
-    let kind = first_key.filter(|name| PolicyKeys::keys().iter().any(|key| key.name == *name));
-    child(item, "name").and_then(Node::scalar_text).or(kind).unwrap_or_default()
+    child(item, "name").and_then(Node::scalar_text).unwrap_or_default()
+}
+
+/// Returns the keys of a mapping with their values.
+fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+    let pairs = if let Value::Map(pairs) = &node.value { pairs.as_slice() } else { &[] };
+    pairs.iter().filter_map(|(key, value)| Some((key.scalar_text()?, value)))
 }

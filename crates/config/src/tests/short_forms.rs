@@ -354,6 +354,38 @@ fn a_redacted_secret_follows_its_policy_or_is_not_restored() {
 }
 
 #[test]
+fn a_named_policy_that_moves_into_its_route_does_not_get_the_secret_of_a_removed_route() {
+    let jwt = |issuer: &str, secret: &str| format!("{{ jwt: {{ issuer: {issuer}, secret: \"{secret}\" }} }}");
+    let route = |name: &str, path: &str, policy: &str| {
+        format!("{{ name: {name}, match: {{ path: /{path} }}, service: 'a:80', policies: [{policy}] }}")
+    };
+    let current = format!(
+        "policies: {{ staff: {} }}\nroutes: [{}, {}]",
+        jwt("staff", "of-staff"),
+        route("demo", "demo", &jwt("demo", "of-demo")),
+        route("admin", "admin", "staff")
+    );
+    for (name, path, issuer) in
+        [("admin", "admin", "staff"), ("new", "admin", "staff"), ("admin", "demo", "demo")]
+    {
+        let edited = format!("routes: [{}]", route(name, path, &jwt(issuer, "***")));
+        assert_eq!(keep_secrets(&edited, &current), edited);
+    }
+}
+
+#[test]
+fn a_redacted_policy_is_identified_by_its_kinds_with_secrets() {
+    let policy = |first: &str, header: &str, secret: &str| {
+        format!("{{ {first}request_headers: {{ set: {{ Authorization: \"{secret}\", {header}: a }} }} }}")
+    };
+    let route = |policies: &str| format!("routes: [{{ name: a, policies: [{policies}] }}]");
+    let (one, two) = (policy("strip_prefix: /a, ", "X-One", "of-one"), policy("", "X-Two", "of-two"));
+    let edited = route(&policy("", "X-One", "***"));
+    assert_eq!(keep_secrets(&edited, &route(&one)), route(&policy("", "X-One", "of-one")));
+    assert_eq!(keep_secrets(&edited, &route(&format!("{one}, {two}"))), edited);
+}
+
+#[test]
 fn a_team_keeps_what_an_administrator_has_written_when_generated_names_change() {
     let part = |name: &str, hosts: &str, file: &str| {
         let policy = format!("{{ basic_auth: {{ users_file: {file} }}, rate_limit: {{ rate: 5 }} }}");
