@@ -76,6 +76,7 @@ pub struct Client {
     /// Whether any node has responded to this client.
     has_response: Arc<AtomicBool>,
     allows_stale_reads: bool,
+    expects_no_content: bool,
     on_unreached_nodes: fn(&str),
     on_warning: fn(&str),
 }
@@ -265,6 +266,7 @@ impl Client {
             preferred_node: Arc::default(),
             has_response: Arc::default(),
             allows_stale_reads: false,
+            expects_no_content: false,
             on_unreached_nodes: |_| {},
             on_warning: |_| {},
         })
@@ -295,6 +297,13 @@ impl Client {
     #[must_use]
     pub fn with_stale_reads(&self) -> Self {
         Self { allows_stale_reads: true, ..self.clone() }
+    }
+
+    /// Returns a copy of the client for calls that a node confirms without content. It attributes content to another server.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expecting_no_content(&self) -> Self {
+        Self { expects_no_content: true, ..self.clone() }
     }
 
     /// Sets a callback for changes that succeeded although some nodes did not confirm them. The callback
@@ -450,7 +459,9 @@ impl Client {
             let body = connection.drive_until(Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
             let reply =
                 Reply { status: head.status, body: body.map_err(|error| error.to_string())?.to_bytes() };
-            Ok::<_, String>((!wrong_port::is_from_other_server(call, &head.headers, &reply)).then_some(reply))
+            let is_foreign = wrong_port::is_from_other_server(call, &head.headers, &reply)
+                || self.expects_no_content && wrong_port::is_success_with_content(&head.headers, &reply);
+            Ok::<_, String>((!is_foreign).then_some(reply))
         };
         match tokio::time::timeout(self.response_timeout, response).await {
             Ok(Ok(Some(reply))) => AttemptOutcome::Responded(reply),

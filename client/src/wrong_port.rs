@@ -21,3 +21,8 @@ pub(crate) fn is_from_other_server(call: &Call, headers: &HeaderMap, reply: &Rep
             status => status.is_success() && (is_page() || (!call.method.is_safe() && is_text())),
         }
 }
+
+/// The status alone does not decide, because a proxy may confirm a change with a bare 200 instead of 204.
+pub(crate) fn is_success_with_content(headers: &HeaderMap, reply: &Reply) -> bool {
+    reply.status.is_success() && headers.contains_key(header::CONTENT_TYPE) && !reply.body.is_empty()
+}

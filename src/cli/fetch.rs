@@ -120,12 +120,9 @@ pub(super) async fn get<T: Serialize + DeserializeOwned>(
     Ok(fetch(client, request).await?.0)
 }
 
-/// Makes a change that the admin API confirms with 204. Any other success comes from another server, which has changed nothing.
+/// Makes a change that the admin API confirms without content.
 pub(super) async fn execute(client: &Client, request: &Request<()>) -> Result<(), Error> {
-    match client.call(request).await?.status {
-        http::StatusCode::NO_CONTENT => Ok(()),
-        status => Err(Error::InvalidResponse(format!("the server responded with {status} instead of 204"))),
-    }
+    client.expecting_no_content().call(request).await.map(drop)
 }
 
 /// Like [`fetch`] for all pages of a list. `key` is the field by which the list is sorted.
