@@ -276,7 +276,11 @@ fn a_generated_file_owns_neither_manual_edits_nor_applied_restrictions() {
     let generated = document("", &["ada"]);
     let (mut cluster, file) = start_with_file(&generated);
     let data_dir = cluster.data_dir(0);
+    // A running node could be writing the same copy of the file.
+    cluster.stop(0);
     disown_manual_edits(&data_dir, &generated).unwrap();
+    cluster.start_node(0);
+    cluster.await_log(0, &["gateway file matches the active configuration"], 1);
     fs::write(&file, generated.replace("/admin", "/admin, methods: [GET]")).unwrap();
     cluster.await_log(0, &["gateway file activated"], 2);
     cluster.stop(0);
