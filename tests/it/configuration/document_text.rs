@@ -1,8 +1,10 @@
 //! Tests the functions that transform a document's text: variables, diffs, comments and redaction.
 
+use std::collections::BTreeMap;
+
 use gogate::config::{
     self, check,
-    named_parts::{Rights, redacted_part, replace_part, sweeping_removals, truncation},
+    named_parts::{PartPatch, Rights, redacted_part, replace_part, sweeping_removals, truncation},
     references::parse_secret_value,
     variables::{parse_file, substitute},
 };
@@ -196,6 +198,20 @@ fn a_patch_keeps_comments_and_changes_only_its_keys() {
     }
 }
 
+fn patch_default_part(current: &str, set: &Value) -> String {
+    let patch = PartPatch::new(&set.to_string(), BTreeMap::new(), BTreeMap::new()).unwrap();
+    patch.apply_to_part(current, "default").unwrap()
+}
+
+#[test]
+fn a_patch_of_the_default_part_keeps_every_other_line() {
+    let set = json!({ "routes": [{ "name": "new", "service": "a:80" }], "budgets": { "b": { "rate": 5 } } });
+    for current in [BASE.to_owned(), apply_part(BASE, "shop", SHOP)] {
+        let patched = apply_part(&current, "default", &patch_default_part(&current, &set));
+        assert!(current.lines().all(|line| patched.contains(line)) && patched.contains("a:80"), "{patched}");
+    }
+}
+
 #[test]
 fn sweeping_removals_and_truncated_files_are_detected() {
     let whole =
@@ -227,9 +243,11 @@ fn replacing_a_secret_does_not_reveal_a_comment_that_quotes_it() {
     let current =
         "# It is hunter22.\npolicies:\n  a: { part: shop, jwt: { algorithms: [HS256], secret: hunter22 } }\n";
     let patch = json!({ "policies": { "a": { "jwt": { "algorithms": ["HS256"], "secret": "another" } } } });
-    for changed in
-        [config::patch_document(current, &patch).unwrap(), apply_part(current, "shop", &patch.to_string())]
-    {
+    for changed in [
+        config::patch_document(current, &patch).unwrap(),
+        apply_part(current, "shop", &patch.to_string()),
+        patch_default_part(&current.replace("part: shop, ", ""), &patch),
+    ] {
         assert!(!changed.contains("hunter22"), "{changed}");
     }
 }

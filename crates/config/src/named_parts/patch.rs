@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::entries::{DocumentEntry, Entries, OWNABLE_SECTIONS, string_node};
 use crate::{
+    document::DEFAULT_PART,
+    layout::{Sources, rewrite},
     problem::{Place, Problem, shown},
+    redact::without_secrets_in_comments,
     serialize::serialize_tree,
     yaml::{Node, Value},
 };
@@ -60,27 +63,39 @@ impl PartPatch {
         Ok(Self { set, remove, before })
     }
 
-    /// Returns the text of `part` in the document `whole` after the patch.
+    /// Returns the text of `part` in the document `whole` after the patch. The default part keeps the layout of a YAML document,
+    /// because that part's text determines the layout of the next version.
     ///
     /// # Errors
     /// Fails if `before` names a route that the part does not have.
     pub fn apply_to_part(&self, whole: &str, part: &str) -> Result<String, Problem> {
-        self.patched_text(&Entries::parse(whole)?, part)
+        let document = Entries::parse(whole)?;
+        if part != DEFAULT_PART || document.is_json || whole.is_empty() {
+            return self.patched_text(&document, part);
+        }
+        let tree = self.patched_tree(&document, part)?;
+        drop(document);
+        Ok(rewrite(&tree, Sources { frame: &without_secrets_in_comments(whole), ..Sources::default() }))
     }
 
-    /// Returns the text of `part` in `document` after the patch.
+    /// Returns `part` in `document` after the patch, as JSON.
     pub(crate) fn patched_text(&self, document: &Entries, part: &str) -> Result<String, Problem> {
-        let patched = self.apply_to_entries(document, part)?;
-        let Value::Map(mut sections) = patched.to_yaml_tree(None).value else { return Ok(String::new()) };
+        Ok(serialize_tree(&self.patched_tree(document, part)?, true))
+    }
+
+    fn patched_tree(&self, document: &Entries, part: &str) -> Result<Node, Problem> {
+        let mut tree = self.apply_to_entries(document, part)?.to_yaml_tree(None);
         // An empty text is refused as a mistake, whereas a patch may remove the last entry.
-        if sections.is_empty() {
+        if let Value::Map(sections) = &mut tree.value
+            && sections.is_empty()
+        {
             let nowhere = Place::default();
             sections.push((
                 string_node("routes", nowhere),
                 Node { place: nowhere, value: Value::List(Vec::new()) },
             ));
         }
-        Ok(serialize_tree(&Node { place: Place::default(), value: Value::Map(sections) }, true))
+        Ok(tree)
     }
 
     fn apply_to_entries(&self, document: &Entries, part: &str) -> Result<Entries, Problem> {
@@ -90,7 +105,7 @@ impl PartPatch {
             let own = own.map(|entry| (entry.name.as_str(), entry));
             patched.all.extend(self.arrange(section, own, |entry| entry)?.into_iter().cloned());
         }
-        if part == crate::document::DEFAULT_PART {
+        if part == DEFAULT_PART {
             patched.settings.clone_from(&document.settings);
         }
         Ok(patched)
