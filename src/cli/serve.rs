@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use gogate_config::{Kind, node::NodeConfig, node_file};
+use gogate_control::sources::file::treat_first_file_as_changed;
 use gogate_http::takeover::Binary;
 
 use super::{CliError, Environment};
@@ -38,28 +39,32 @@ impl Serve {
         if let Some(parent) = self.die_with {
             die_with(parent)?;
         }
-        if let Some(file) = self.file.take() {
-            self.adopt(file)?;
-        }
+        let kind = self.file.take().map(|file| self.adopt(file)).transpose()?;
         let binary = Binary::own(environment.contains_key("NOTIFY_SOCKET"));
         let config = self.config.or_else(|| environment.get("GOGATE_CONFIG").map(PathBuf::from));
         let mut config = load(config.as_deref(), environment, &self.set, self.insecure)?;
         config.shares_ports = self.share_ports;
+        if kind == Some(Kind::Document) && config.cluster.is_none() {
+            treat_first_file_as_changed(&config.data_dir).map_err(|error| {
+                CliError::Failed(format!("cannot write to {}: {error}", config.data_dir.display()))
+            })?;
+        }
         run(config, self.take_over, binary)
     }
 
-    /// Turns the positional argument into the options that fit the type of the file.
-    fn adopt(&mut self, file: PathBuf) -> Result<(), CliError> {
+    /// Turns the positional argument into the options that fit the type of the file, and returns that type.
+    fn adopt(&mut self, file: PathBuf) -> Result<Kind, CliError> {
         let name = file.display().to_string();
         let text = gogate_config::read(&file).map_err(|problem| CliError::Failed(problem.in_file(&name)))?;
-        if gogate_config::kind(&text) == Kind::Document {
+        let kind = gogate_config::kind(&text);
+        if kind == Kind::Document {
             self.set.splice(..0, [format!("gateway.file={name}"), "gateway.watch=true".into()]);
         } else if self.config.replace(file).is_some() {
             return Err(CliError::Usage(format!(
                 "`{name}` is not a gateway document, and --config already names a node file"
             )));
         }
-        Ok(())
+        Ok(kind)
     }
 }
 

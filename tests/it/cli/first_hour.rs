@@ -111,6 +111,32 @@ fn serve_runs_a_gateway_document_and_proxy_runs_a_plain_port() {
 }
 
 #[test]
+fn serve_applies_its_file_on_a_node_that_has_an_applied_document() {
+    let directory = tempfile::tempdir().unwrap();
+    let [web, admin] = [(); 2].map(|()| free_address());
+    let document = |status: u16| {
+        format!(
+            "listeners: {{ web: {{ address: '{web}' }} }}\nroutes: [{{ name: a, respond: {{ status: {status} }} }}]"
+        )
+    };
+    let serve = |file: &[&str]| {
+        let mut command = gogate();
+        command.current_dir(directory.path()).arg("serve").args(file);
+        Program::start(command.args(["--set", &format!("admin.listen={admin}")]).stderr(Stdio::null()))
+    };
+    let mut node = serve(&[]);
+    eventually(Duration::from_secs(60), "the node runs the applied document", || {
+        let response =
+            call(admin, "PUT", "/v1/config", &[], &document(200)).map_err(|error| error.to_string())?;
+        (response.status == 200).then_some(()).ok_or_else(|| response.text())
+    });
+    node.terminate();
+    std::fs::write(directory.path().join("gateway.yaml"), document(410)).unwrap();
+    let _node = serve(&["gateway.yaml"]);
+    await_status(web, 410);
+}
+
+#[test]
 fn a_node_without_a_document_reports_that_it_has_no_listener() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");

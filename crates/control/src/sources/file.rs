@@ -82,6 +82,17 @@ pub fn disown_manual_edits(data_dir: &Path, content: &str) -> io::Result<()> {
     AppliedCopy::beside(&data_dir.join(STATE_FILE_NAME)).reset_to_generated(content)
 }
 
+/// Makes the gateway file count as changed if the node has never had one, so that the file replaces an applied document. This is not the
+/// default, because the outdated file of a node that joins a cluster would undo newer changes.
+#[doc(hidden)]
+pub fn treat_first_file_as_changed(data_dir: &Path) -> io::Result<()> {
+    let state_file = data_dir.join(STATE_FILE_NAME);
+    if !data_dir.is_dir() || state_file.try_exists()? {
+        return Ok(());
+    }
+    ReloadState::default().write(&state_file)
+}
+
 /// The task that watches the gateway file and proposes its changes.
 pub struct Reload {
     /// The cluster to which the file is proposed.
@@ -312,7 +323,7 @@ impl Reload {
                 String::new()
             }
             FileAction::Unchanged => {
-                info!(%file, why, "the gateway file has not changed, so it is not applied; use `gogate config apply` to apply it anyway");
+                info!(%file, why, "the gateway file has not changed since this node first read or last applied it, so it is not applied; use `gogate config apply` to apply it anyway");
                 if self.active_revert().is_some()
                     && let Some(waiting) =
                         self.report_skipped_protections(&content, saved, saved.version, why).await

@@ -31,10 +31,13 @@ impl ReloadState {
         serde_json::from_slice(&tokio::fs::read(file).await.ok()?).ok()
     }
 
+    pub(super) fn write(&self, file: &Path) -> io::Result<()> {
+        replace_as_sole_writer(file, &serde_json::to_vec(self).expect("strings and numbers always serialize"))
+    }
+
     pub(super) async fn save(&self, file: &Path) {
-        let text = serde_json::to_vec(self).expect("strings and numbers always serialize");
-        let path = file.to_owned();
-        let written = tokio::task::spawn_blocking(move || replace_as_sole_writer(&path, &text)).await;
+        let (state, path) = (self.clone(), file.to_owned());
+        let written = tokio::task::spawn_blocking(move || state.write(&path)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
             warn!(file = %file.display(), %error, "cannot save the checksum of the gateway configuration file; after a restart, this node may misjudge whether the file has changed");
         }
