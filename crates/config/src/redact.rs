@@ -139,7 +139,7 @@ pub(super) fn reject_redaction_placeholders(root: &Node, report: &Report) {
                 _ => matches!(path, [PathStep::Key("routes"), _, PathStep::Key("policies"), ..]),
             };
             let suggestion = if is_inside_route {
-                "it is unclear which secret this stands for; change or remove only one route with secrets at a time, rename it in an edit of its own and copy no policy, or write the value, which `gogate config get --secrets` has"
+                "only a node can restore this secret, as in `config apply --dry-run`, and only if it is clear which one is meant: change or remove only one route with secrets at a time, rename it in an edit of its own and copy no policy; or write the value, which `gogate config get --secrets` has"
             } else {
                 "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one"
             };

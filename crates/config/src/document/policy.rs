@@ -521,7 +521,14 @@ fn parse_policy(
     ];
     let kinds: Vec<PolicyKind> = kinds.into_iter().flatten().collect();
     if kinds.is_empty() && field.report.len() == before {
-        field.problem("the policy does nothing", Some("give it a kind, or remove it".into()));
+        let is_null = |name: &&str| field.child(name).is_some_and(|value| value.is_null());
+        let suggestion = match PolicyKeys::keys().iter().map(|key| key.name).find(is_null) {
+            Some(name) => {
+                format!("give `{name}` a value; `{{}}` selects the defaults of a kind that has settings")
+            }
+            None => "give it a kind, or remove it".into(),
+        };
+        field.problem("the policy does nothing", Some(suggestion));
     }
     Some(Policy { kinds })
 }

@@ -512,9 +512,13 @@ pub(super) fn check_service_reference(
     if declared.contains_key(&name) || crate::docker::is_generated_name(&name) {
         return Some(name);
     }
-    let declare = format!(
-        "declare it under `services`: `{name}: {{}}` is enough, instances registered under that name join it"
-    );
+    let declare = if name == "localhost" || name.parse::<Ipv4Addr>().is_ok() {
+        format!("an address needs a port: \"{name}:8080\"")
+    } else {
+        format!(
+            "declare it under `services`: `{name}: {{}}` is enough, instances registered under that name join it"
+        )
+    };
     report_undeclared_name(field, "service", &name, declared, &declare);
     None
 }

@@ -212,6 +212,20 @@ fn a_problem_is_reported_once_at_the_written_key() {
 }
 
 #[test]
+fn a_mistaken_short_form_gets_a_suggestion_that_works() {
+    for (keys, suggestion) in [
+        ("service: 127.0.0.1", "\"127.0.0.1:8080\""),
+        ("service: localhost", "\"localhost:8080\""),
+        ("service: 'http://a:80/api'", "`add_prefix`"),
+        ("service: 'a:80,b:80'", "under `endpoints`"),
+        ("respond: {}, policies: [{ compress: }]", "give `compress` a value"),
+    ] {
+        let found = messages(&format!("routes: [{{ name: a, {keys} }}]"));
+        assert!(found.len() == 1 && found[0].contains(suggestion), "{found:?}");
+    }
+}
+
+#[test]
 fn lists_of_hosts_cannot_multiply_a_document_without_limit() {
     let hosts: Vec<_> = (0..100).map(|number| format!("h{number}.test")).collect();
     let route =
