@@ -1,7 +1,11 @@
 //! Tests published sites on real nodes.
 
-use std::{fs, time::Duration};
+use std::{fs, net::TcpListener, time::Duration};
 
+use gogate_cluster::{
+    Cluster, ClusterConfig, Timers,
+    state::{FORMAT, RecordWrite, Table},
+};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -183,6 +187,56 @@ fn a_team_publishes_and_serves_only_its_own_sites() {
         let part = format!("routes: [{{ name: team, match: {{ host: team.test }}, files: {{ {files} }} }}]");
         assert_eq!(node.json("team", "PUT", "/v1/config/parts/team?timeout=30s", &part).0, status, "{files}");
     }
+}
+
+/// Stores a site that no release can decode, in the data directory of a single node that is stopped.
+fn store_unreadable_site(cluster: &TestCluster, name: &str) {
+    let peer = cluster.peer(0).to_owned();
+    let config = ClusterConfig {
+        name: "n1".to_owned(),
+        data_dir: cluster.data_dir(0),
+        cluster_name: "test".to_owned(),
+        expect: 1,
+        peers: vec![peer.clone()],
+        learner: false,
+        temporary: false,
+        listener: Some(TcpListener::bind(&peer).unwrap()),
+        unauthenticated_connections_max: 16,
+        advertise: peer,
+        admin: String::new(),
+        secret: None,
+        tls: None,
+        build: "test".to_owned(),
+        format: FORMAT,
+        timers: Timers::default(),
+        waits_for: tokio::sync::watch::Sender::default(),
+    };
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let node = runtime.block_on(Cluster::start(config)).unwrap();
+    eventually(TIMEOUT, "the record is written", || {
+        let writes = vec![RecordWrite::put(Table::Sites, name, "unreadable")];
+        runtime.block_on(node.write_records(writes, TIMEOUT)).map_err(|error| error.to_string())
+    });
+    runtime.block_on(node.shutdown());
+}
+
+#[test]
+fn an_unreadable_site_is_neither_replaced_nor_left_out_of_a_backup_until_it_is_deleted() {
+    let mut cluster = TestCluster::start(1);
+    publish(&cluster, &[("index.html", "1")]);
+    cluster.stop(0);
+    store_unreadable_site(&cluster, "shop");
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    let file = cluster.dir.path().join("backup").display().to_string();
+    let back_up = || command(&cluster, &["cluster", "backup", &file]);
+    let publish_again = || publish_with(&cluster, &[("index.html", "2")], &["--name", "shop"]);
+    for refusal in [back_up().unwrap_err(), publish_again().unwrap_err()] {
+        assert!(refusal.contains("cannot read the record `shop`"), "{refusal}");
+    }
+    command(&cluster, &["site", "delete", "shop"]).unwrap();
+    back_up().unwrap();
+    publish_again().unwrap();
 }
 
 #[test]
