@@ -70,11 +70,9 @@ fn split_host_port(text: &str, allow_port_zero: bool) -> Result<(&str, u16), Ref
         } else {
             ""
         };
-        let has_path = rest[host.len()..].strip_prefix('/').is_some_and(|path| !path.is_empty());
-        let prefix = if has_path && !allow_port_zero { "; the policy `add_prefix` adds a path" } else { "" };
         return refuse(
             format!("`{}` is a URL, not host:port", shown(text)),
-            Some(format!("write \"{}\"{tls}{prefix}", shown(&plain))),
+            Some(format!("write \"{}\"{tls}", shown(&plain))),
         );
     }
     if text.contains(',') && !allow_port_zero {

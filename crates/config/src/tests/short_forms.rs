@@ -216,7 +216,6 @@ fn a_mistaken_short_form_gets_a_suggestion_that_works() {
     for (keys, suggestion) in [
         ("service: 127.0.0.1", "\"127.0.0.1:8080\""),
         ("service: localhost", "\"localhost:8080\""),
-        ("service: 'http://a:80/api'", "`add_prefix`"),
         ("service: 'a:80,b:80'", "under `endpoints`"),
         ("respond: {}, policies: [{ compress: }]", "give `compress` a value"),
     ] {
