@@ -177,7 +177,13 @@ impl RecordWrite {
         match self.table {
             Table::PastWithdrawals => REVISIONS_SINCE,
             Table::SecretWatches => RELEASES_SINCE,
-            _ => RECORDS_SINCE,
+            Table::VersionNotes
+            | Table::GeneratedParts
+            | Table::CachePurges
+            | Table::Sites
+            | Table::Sessions
+            | Table::Canaries
+            | Table::PastCanaries => RECORDS_SINCE,
         }
     }
 

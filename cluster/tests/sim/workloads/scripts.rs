@@ -17,7 +17,8 @@ pub const CONSUL_CHECKS: Script =
 pub const INSTANCE_SET: Script = Script { prepare: no_preparation, steps: set_steps, describe: describe_set };
 pub const HOLD: Script = Script { prepare: no_preparation, steps: hold_steps, describe: describe_hold };
 
-const TABLES: [Table; 7] = [
+/// Every table except `PastWithdrawals`, which exists only in backups.
+const TABLES: [Table; 8] = [
     Table::VersionNotes,
     Table::GeneratedParts,
     Table::CachePurges,
@@ -25,6 +26,7 @@ const TABLES: [Table; 7] = [
     Table::Sessions,
     Table::Canaries,
     Table::PastCanaries,
+    Table::SecretWatches,
 ];
 
 /// The id of the cluster's encryption key.
