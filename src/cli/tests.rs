@@ -51,7 +51,10 @@ fn every_resource_has_the_four_verbs_or_explains_the_alternative() {
         {
             let line = format!("gogate {} {verb}", path.join(" "));
             let error = parse(line.split(' ').map(OsString::from)).err().unwrap().to_string();
-            assert!(error.contains("tip: ") && error.contains("`gogate "), "{line}: {error}");
+            assert!(
+                error.contains("tip: ") && error.contains("`gogate "),
+                "add `{line}`, or explain its alternative in `MISSING_VERBS`: {error}"
+            );
         }
     }
 }
@@ -66,7 +69,7 @@ fn an_unknown_subcommand_suggests_the_full_command() {
     assert_eq!(found("gogate status"), "config status, cluster status");
     assert_eq!(found("gogate config check f"), "check");
     assert_eq!(found("gogate service drain a"), "service disable, cluster drain");
-    assert_eq!(found("gogate nothing"), "");
+    assert_eq!(found("gogate xyzzy"), "");
 }
 
 #[test]

@@ -23,7 +23,7 @@ pub struct Sample {
     /// Whether the sample's limit is below the size of the test's upload.
     pub refuses_upload: bool,
     pub caches: bool,
-    /// Whether the sample refuses every request before it is authenticated.
+    /// Whether the sample refuses every request with 401 or 403 before it is authenticated. Its policy must declare `restricts_access`.
     pub refuses_all: bool,
     /// Whether the action reaches the test's service.
     pub reaches_service: bool,

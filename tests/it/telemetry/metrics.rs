@@ -83,7 +83,12 @@ fn documented_metrics_and_reasons_match_the_source() {
     ] {
         reasons.extend(found(r#"const \w+_REASON: &str = "(\w+)""#, text));
     }
-    assert_eq!(reasons, found(r"(?m)^\| `(\w+)` \| (?:\d{3}|none) \|", METRICS_DOC));
+    let documented = found(r"(?m)^\| `(\w+)` \| (?:\d{3}|none) \|", METRICS_DOC);
+    let different: Vec<_> = reasons.symmetric_difference(&documented).collect();
+    assert!(
+        different.is_empty(),
+        "docs/operations/metrics.md and the source disagree about the reasons {different:?}"
+    );
 }
 
 #[test]
