@@ -32,7 +32,7 @@ pub struct Api {
     /// The ends of the API's paths.
     paths: &'static [&'static str],
     pub(super) cost: Cost,
-    /// When the response is a stream, and whether the gateway can read that stream.
+    /// The condition under which the API streams its response, and whether the gateway can parse that stream.
     pub streaming: Streaming,
     /// The value of OpenTelemetry's `gen_ai.operation.name`.
     pub operation: &'static str,

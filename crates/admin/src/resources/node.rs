@@ -1,4 +1,4 @@
-//! The calls about the node that is called: its probes, metrics and traffic, and the files of the console.
+//! The calls that a node answers about itself, such as its probes, metrics and traffic. The console's files are served here too.
 
 pub(crate) mod console;
 pub(crate) mod health;

@@ -8,8 +8,8 @@ use super::{extension::BodyMode, policy::PolicyKind};
 pub struct PolicyEffects {
     /// Whether the policy may identify the caller, so that the response may be personal.
     pub identifies_caller: bool,
-    /// Whether the policy admits only some clients, by their credentials or their address. Such a policy is a protection: it also covers
-    /// the other names of a file, and the checks for bypasses consider it. A policy that any client can satisfy is not one.
+    /// Whether the policy admits only some clients, by their credentials or their address. Such a policy on `/a/index.html` also
+    /// applies to `/a/`, and `gogate check` warns about routes that bypass the policy. Leave this false if any client can satisfy the policy.
     pub restricts_access: bool,
     /// Whether the policy rewrites the path or the query.
     pub changes_target: bool,

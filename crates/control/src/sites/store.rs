@@ -32,8 +32,9 @@ const UNREFERENCED_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// How long a backup waits for the replacement of a damaged file.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a waiting backup checks one file, and how often it checks all files, which takes much longer.
+/// How often a backup checks whether one damaged file has been replaced.
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a backup checks whether all its files have arrived. The interval is longer, because that check is expensive.
 const BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of contents in a group, which limits the size of a request that lists them.

@@ -1,4 +1,4 @@
-//! Refuses traffic for reasons that no route states: bans, a lack of memory, and loops.
+//! Refuses requests regardless of their route's policies: for a ban, a lack of memory, or a forwarding loop.
 
 pub(crate) mod bans;
 pub(super) mod memory;
