@@ -25,7 +25,7 @@ mod streams;
 
 pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owned_services};
 
-use std::{collections::BTreeMap, hash::Hash};
+use std::{collections::BTreeMap, hash::Hash, sync::Arc};
 
 use self::{
     attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver,
@@ -95,7 +95,7 @@ pub(crate) fn translate<'a>(
                     &shared_hosts,
                 )
             };
-            let parents: Vec<_> = attachments.iter().map(translate).collect();
+            let parents: Arc<[_]> = attachments.iter().map(translate).collect();
             // The other kinds of routes change their Gateway's port.
             (parents, is_http(route) && tls_policies.uses == policy_uses)
         });

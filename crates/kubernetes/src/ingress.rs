@@ -20,7 +20,7 @@ mod routes;
 mod snippets;
 mod tls;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 pub(crate) use self::model::{Reason, class_name, is_default_class};
 use self::{
@@ -91,7 +91,8 @@ pub(crate) fn translate<'a>(
     listeners.finish(builder);
 
     let service = settings.ingress_service.as_ref().map(|name| QualifiedName::new(&settings.namespace, name));
-    let addresses = service.map(|service| snapshot.service_addresses(&service));
+    let addresses = service.map(|service| Arc::<[_]>::from(snapshot.service_addresses(&service)));
+    feedback.statuses.reserve(ingresses.len());
     for ingress in &ingresses {
         if let Some(addresses) = addresses.clone() {
             feedback.set_status(ingress.object, StatusDetails::Ingress { addresses });

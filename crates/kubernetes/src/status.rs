@@ -121,13 +121,13 @@ pub(crate) enum StatusDetails {
         listeners: Vec<ListenerStatus>,
     },
     Route {
-        parents: Vec<ParentStatus>,
+        parents: Arc<[ParentStatus]>,
     },
     Policy {
         ancestors: Vec<ParentStatus>,
     },
     Ingress {
-        addresses: Vec<String>,
+        addresses: Arc<[String]>,
     },
 }
 

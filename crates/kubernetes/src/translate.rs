@@ -38,17 +38,33 @@ pub struct Translation {
     pub feedback: Feedback,
 }
 
+impl Translation {
+    fn with_routes(mut self) -> Self {
+        self.part.document.routes = self.part.copy_routes();
+        self
+    }
+}
+
 impl Translator<'_> {
     /// Translates all objects, without the entries that the gateway has refused.
     #[must_use]
     pub fn translate(self, rejections: &Rejections) -> Translation {
-        self.translate_with(rejections, None)
+        self.translate_with(rejections, None).with_routes()
     }
 
     /// Like [`Self::translate`], but translates only the Ingress hosts and HTTP routes whose inputs have changed since
     /// `cache` was last used.
     #[must_use]
     pub fn translate_changes(self, rejections: &Rejections, cache: &mut TranslationCache) -> Translation {
+        self.translate_sharing_routes(rejections, cache).with_routes()
+    }
+
+    /// Like [`Self::translate_changes`], but does not copy the routes into the part's document.
+    pub(crate) fn translate_sharing_routes(
+        self,
+        rejections: &Rejections,
+        cache: &mut TranslationCache,
+    ) -> Translation {
         cache.begin(self.snapshot, self.shared_policies, rejections);
         self.translate_with(rejections, Some(cache))
     }

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use gogate_client::Error;
-use gogate_config::spec::DocumentSpec;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -21,7 +20,7 @@ use crate::{
     part::{
         InheritedSplits, Part, PartBuilder, Rejections, TranslationCache,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
-        patch_between,
+        patch_between_parts,
     },
     resources::Kind,
     settings::Settings,
@@ -54,7 +53,8 @@ struct GatewayState {
 
 /// The part that was last applied.
 struct AppliedPart {
-    document: DocumentSpec,
+    /// Only the document and the routes are retained.
+    part: Part,
     /// The version of the gateway document at that time.
     version: u64,
     /// An upper bound of the part's size, which saves measuring the whole part after each patch.
@@ -159,8 +159,10 @@ impl<'a> DocumentSync<'a> {
             self.referenced.retain(&part.referenced);
             self.secrets.retain(&part);
             self.gateway.rejections.active.key_pairs = std::mem::take(&mut part.key_pairs);
-            self.applied = Some(AppliedPart { document: part.document, version, size_max });
-            self.instances.retain(&part.endpoint_sources).await?;
+            let Part { document, routes, endpoint_sources, .. } = part;
+            self.applied =
+                Some(AppliedPart { part: Part { document, routes, ..Part::default() }, version, size_max });
+            self.instances.retain(&endpoint_sources).await?;
             // During a burst of changes, the pause leaves at least half of the thread's time to the watches.
             sleep(translation_time).await;
             return Ok(());
@@ -214,7 +216,7 @@ impl<'a> DocumentSync<'a> {
             let GatewayState { shared_policies, rejections, .. } = &self.gateway;
             let mut translation =
                 Translator { snapshot: &store.snapshot.borrow(), settings: self.settings, shared_policies }
-                    .translate_changes(rejections, &mut self.cache);
+                    .translate_sharing_routes(rejections, &mut self.cache);
             if let Some(inherited) = &mut self.inherited {
                 let snapshot = store.snapshot.borrow();
                 let builder = PartBuilder::new(&snapshot, self.settings, shared_policies, rejections, None);
@@ -240,15 +242,13 @@ impl<'a> DocumentSync<'a> {
     /// Returns the active version and a bound of the part's size. Returns `None` if entries were refused, in which case the objects
     /// must be translated again.
     async fn apply(&mut self, part: &Part) -> SyncResult<Option<(u64, Size)>> {
-        let (document, started_at) = (&part.document, Instant::now());
+        let (routes, started_at) = (part.routes.len(), Instant::now());
         let (mut patch, mut size_max) = (None, None);
         if let Some(applied) = &self.applied {
-            let is_same =
-                applied.document.routes.len() == document.routes.len() && applied.document == *document;
-            if self.gateway.has_checked_part && is_same {
+            if self.gateway.has_checked_part && applied.part.has_same_document(part) {
                 return Ok(Some((applied.version, applied.size_max)));
             }
-            patch = patch_between(&applied.document, document);
+            patch = patch_between_parts(&applied.part, part);
             size_max = patch.as_ref().map(|patch| applied.size_max + Size::of_document(&patch["set"]));
         }
         let size_max = size_max.filter(|size| size.fits_into(Size::PART_MAX));
@@ -264,7 +264,7 @@ impl<'a> DocumentSync<'a> {
         // Replacing the whole part repairs an operator's changes, and locates the problems of a refused patch.
         let activation = match patched {
             Some(activation) => Ok(activation),
-            None => self.admin.apply(document).await?,
+            None => self.admin.apply(&part.complete_document()).await?,
         };
         let activation = match activation {
             Ok(activation) => activation,
@@ -276,11 +276,11 @@ impl<'a> DocumentSync<'a> {
                 return Ok(None);
             }
         };
-        applied.into_iter().for_each(|replaced| self.cache.recycle(replaced.document));
+        applied.into_iter().for_each(|replaced| self.cache.recycle(replaced.part.document));
         self.gateway.has_checked_part = true;
-        self.context.metrics.routes.set(document.routes.len() as i64);
+        self.context.metrics.routes.set(routes as i64);
         if activation.changed {
-            info!(version = activation.version, routes = document.routes.len(), elapsed = ?started_at.elapsed(), "applied the document");
+            info!(version = activation.version, routes, elapsed = ?started_at.elapsed(), "applied the document");
             // A gap means that an operator has changed the document too, which the next poll must notice.
             if activation.version == self.gateway.version + 1 {
                 self.gateway.version = activation.version;

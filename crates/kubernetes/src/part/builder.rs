@@ -2,7 +2,7 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
@@ -11,8 +11,9 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 use super::{
     cache::TranslationCache,
     names::{entry_name, protection_marker},
-    output::{Part, StreamOwner},
-    rejections::{HostAndPath, Rejections, host_and_path, match_same_requests},
+    output::{OwnedRoute, Part, StreamOwner},
+    rejections::Rejections,
+    route_list::{IndexedRoute, RouteList, RouteOutcome},
     values::fixed_response,
 };
 use crate::{
@@ -24,12 +25,6 @@ use crate::{
     settings::Settings,
 };
 
-pub(crate) enum RouteOutcome {
-    Added,
-    /// An earlier route has the same listeners and match, and receives the requests.
-    Duplicate,
-}
-
 /// Builds a [`Part`]. The errors of its methods are messages for the owner of the Kubernetes object.
 pub(crate) struct PartBuilder<'a> {
     pub snapshot: &'a Snapshot,
@@ -39,8 +34,7 @@ pub(crate) struct PartBuilder<'a> {
     /// The names of the services with default options, by Service and port. Most routes share such a service.
     pub(super) default_services: HashMap<(&'a QualifiedName, i32, Transport), String>,
     shared_policies: &'a BTreeSet<String>,
-    /// Indexes into the document's routes, by host and path.
-    routes_by_url: HashMap<HostAndPath, Vec<usize>>,
+    pub(super) routes: RouteList,
     pub(super) cache: Option<&'a mut TranslationCache>,
     /// The Services that were looked up, including those that were missing.
     pub(super) service_lookups: RefCell<BTreeSet<QualifiedName>>,
@@ -56,13 +50,9 @@ impl<'a> PartBuilder<'a> {
         rejections: &'a Rejections,
         mut cache: Option<&'a mut TranslationCache>,
     ) -> Self {
-        // Routes are large, so growing their list would copy megabytes. Most objects have one or two routes.
         let objects = snapshot.routes.values().map(BTreeMap::len).sum::<usize>() + snapshot.ingresses.len();
         let document = cache.as_deref_mut().map(|cache| std::mem::take(&mut cache.spare)).unwrap_or_default();
-        let mut part = Part { document, ..Part::default() };
-        if part.document.routes.capacity() < objects {
-            part.document.routes.reserve(2 * objects);
-        }
+        let part = Part { document, ..Part::default() };
         Self {
             snapshot,
             settings,
@@ -70,7 +60,7 @@ impl<'a> PartBuilder<'a> {
             shared_policies,
             part,
             default_services: HashMap::new(),
-            routes_by_url: HashMap::with_capacity(objects),
+            routes: RouteList::with_capacity(objects),
             cache,
             service_lookups: RefCell::default(),
             owner: None,
@@ -87,7 +77,7 @@ impl<'a> PartBuilder<'a> {
             shared_policies,
             part: Part::default(),
             default_services: HashMap::new(),
-            routes_by_url: HashMap::new(),
+            routes: RouteList::default(),
             cache: None,
             service_lookups: RefCell::default(),
             owner: None,
@@ -107,7 +97,7 @@ impl<'a> PartBuilder<'a> {
     }
 
     pub fn finish(self) -> Part {
-        self.part
+        Part { routes: self.routes.into_routes(), ..self.part }
     }
 
     /// Fails if the gateway has refused this listener. Neither the listener nor routes for it may be added then.
@@ -211,16 +201,8 @@ impl<'a> PartBuilder<'a> {
         self.rejections.has_invalid_match(&RouteSpec { r#match: Some(conditions), ..RouteSpec::default() })
     }
 
-    pub(super) fn push_route(&mut self, route: RouteSpec) -> RouteOutcome {
-        let routes = &mut self.part.document.routes;
-        let is_same = |index: &usize| match_same_requests(&routes[*index], &route);
-        match self.routes_by_url.entry(host_and_path(&route)) {
-            Entry::Occupied(earlier) if earlier.get().iter().any(is_same) => return RouteOutcome::Duplicate,
-            entry => entry.or_default().push(routes.len()),
-        }
-        routes.push(route);
-        self.part.route_owners.push(self.owner.clone());
-        RouteOutcome::Added
+    fn push_route(&mut self, spec: RouteSpec) -> RouteOutcome {
+        self.routes.push(IndexedRoute::new(OwnedRoute { spec, owner: self.owner.clone() }))
     }
 
     pub(super) fn accepted_name(

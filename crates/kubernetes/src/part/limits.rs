@@ -9,7 +9,10 @@ use std::{
 use gogate_config::TEXT_BYTES_MAX;
 use serde_json::Value;
 
-use super::{output::Part, rejections::Rejections};
+use super::{
+    output::{OwnedRoute, Part},
+    rejections::Rejections,
+};
 use crate::resources::object::{Object, Owner};
 
 /// The gateway stores up to 16,000 secrets. The rest is for operators, and for renewed values until the old ones are deleted.
@@ -127,7 +130,7 @@ impl Rejections {
 
     /// Returns the size of the part. Returns `None` if the part is too large, and objects were rejected for that reason.
     pub(crate) fn measure_or_shrink(&mut self, part: &Part) -> Option<Size> {
-        let document = part.document.to_json();
+        let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
         let has_shrunk =
             !size.fits_into(Size::PART_MAX) && self.shrink_to(Size::PART_MAX, part, &document, size);
@@ -137,7 +140,7 @@ impl Rejections {
     /// Rejects a fifth of a part that the gateway has refused as too large, because other parts leave less space than the limit.
     /// Returns whether any object was rejected.
     pub(crate) fn shrink(&mut self, part: &Part) -> bool {
-        let document = part.document.to_json();
+        let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
         self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
@@ -190,7 +193,8 @@ fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, S
         let sum = sizes.entry(owner).or_default();
         *sum = *sum + size;
     };
-    for (index, (route, owner)) in spec.routes.iter().zip(&part.route_owners).enumerate() {
+    for (index, route) in part.routes.iter().enumerate() {
+        let OwnedRoute { spec: route, owner } = &**route;
         let Some(owner) = owner.as_deref() else { continue };
         add(owner, Size::of_json(&document["routes"][index], ENTRY_OVERHEAD_BYTES));
         let services = route.service.iter().chain(route.split.iter().flat_map(|share| &share.service));

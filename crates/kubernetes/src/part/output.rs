@@ -5,15 +5,18 @@ use std::{
     sync::Arc,
 };
 
-use gogate_config::spec::DocumentSpec;
+use gogate_config::spec::{DocumentSpec, RouteSpec};
 
 use crate::resources::{ObjectId, endpoints::EndpointSource, object::Owner};
 
 /// Everything that the controller stores in the gogate cluster.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub struct Part {
     /// The controller's part of the gateway document.
     pub document: DocumentSpec,
+    /// The routes, which successive translations share. Within this crate, `document` lacks the routes, because copying
+    /// thousands of them would delay every change.
+    pub(crate) routes: Vec<Arc<OwnedRoute>>,
     /// The values of the stored secrets, by name.
     pub secrets: BTreeMap<String, String>,
     /// The source of each service's instances, by the name of the service.
@@ -22,8 +25,6 @@ pub struct Part {
     pub referenced: BTreeSet<ObjectId>,
     /// Whether a backend lacked endpoints, for each backend on whose readiness a route depends.
     pub(crate) assumed_outages: BTreeMap<EndpointSource, bool>,
-    /// The owner of each route, in the order of the routes. Entries that all objects share have no owner.
-    pub(crate) route_owners: Vec<Option<Arc<Owner>>>,
     /// The oldest object that uses each stored secret, or that waits for a deferred secret.
     pub(crate) secret_owners: BTreeMap<String, Option<Arc<Owner>>>,
     /// The stored secrets that hold a certificate and its key. An earlier version that stays in use is not among `secrets`.
@@ -32,8 +33,37 @@ pub struct Part {
     pub(crate) stream_owners: Vec<StreamOwner>,
 }
 
+impl Part {
+    /// Returns a copy of the document that has the routes.
+    pub(crate) fn complete_document(&self) -> DocumentSpec {
+        DocumentSpec { routes: self.copy_routes(), ..self.document.clone() }
+    }
+
+    /// Returns whether both parts have the same routes and other entries.
+    pub(crate) fn has_same_document(&self, other: &Self) -> bool {
+        let is_same = |(own, other): (&Arc<OwnedRoute>, &Arc<OwnedRoute>)| {
+            Arc::ptr_eq(own, other) || own.spec == other.spec
+        };
+        self.routes.len() == other.routes.len()
+            && self.routes.iter().zip(&other.routes).all(is_same)
+            && self.document == other.document
+    }
+
+    pub(crate) fn copy_routes(&self) -> Vec<RouteSpec> {
+        self.routes.iter().map(|route| route.spec.clone()).collect()
+    }
+}
+
+/// A route with the object for which it was generated.
+#[derive(PartialEq)]
+pub(crate) struct OwnedRoute {
+    pub spec: RouteSpec,
+    /// Is `None` for the routes that all objects share.
+    pub owner: Option<Arc<Owner>>,
+}
+
 /// The route that receives the streams for one server name of a listener.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct StreamOwner {
     pub listener: String,
     pub server_name: String,

@@ -48,9 +48,9 @@ enum Cause {
     Action,
 }
 
-pub(super) type HostAndPath = [Option<String>; 2];
+type HostAndPath = [Option<String>; 2];
 
-pub(super) fn host_and_path(route: &RouteSpec) -> HostAndPath {
+fn host_and_path(route: &RouteSpec) -> HostAndPath {
     route.r#match.as_ref().map_or([None, None], |conditions| {
         let path =
             conditions.path.as_ref().or(conditions.path_prefix.as_ref()).or(conditions.path_regex.as_ref());
@@ -80,9 +80,10 @@ impl Rejections {
             key => format!("{key}: {problem}"),
         };
         if let Some((index, key)) = path.strip_prefix("routes[").and_then(|rest| rest.split_once(']')) {
-            let Some(route) = index.parse().ok().and_then(|index: usize| document.routes.get(index)) else {
+            let Some(route) = index.parse().ok().and_then(|index: usize| part.routes.get(index)) else {
                 return false;
             };
+            let route = &route.spec;
             let oversized = if key.is_empty() { routes_beyond_regex_limit(part, route) } else { Vec::new() };
             if !oversized.is_empty() {
                 for route in oversized {
@@ -240,9 +241,8 @@ fn routes_beyond_regex_limit<'a>(part: &'a Part, refused: &RouteSpec) -> Vec<&'a
             .filter(|other| other.host == own.host && other.one_level == own.one_level)?;
         Some((route, conditions.path_regex.as_deref()?))
     };
-    let owned = part.document.routes.iter().zip(&part.route_owners);
     let mut of_host: Vec<_> =
-        owned.filter_map(|(route, owner)| Some((owner, regex_of_host(route)?))).collect();
+        part.routes.iter().filter_map(|route| Some((&route.owner, regex_of_host(&route.spec)?))).collect();
     if of_host.last().is_none_or(|(_, (last, _))| *last != refused) {
         return Vec::new();
     }

@@ -1,8 +1,12 @@
-//! Translates one Ingress host or one HTTP route, or copies its entries from the cache.
+//! Translates one Ingress host or one HTTP route, or takes its entries from the cache.
 
-use std::{hash::Hash, rc::Rc};
+use std::hash::Hash;
 
-use super::{builder::PartBuilder, cache::TranslatedUnit, output::Part};
+use super::{
+    builder::PartBuilder,
+    cache::{TranslatedUnit, TranslationCache},
+    output::Part,
+};
 use crate::resources::{Kind, ObjectId};
 
 impl PartBuilder<'_> {
@@ -11,73 +15,64 @@ impl PartBuilder<'_> {
     pub fn add_unit<T: Clone + 'static>(
         &mut self,
         inputs: impl Hash,
-        mut translate: impl FnMut(&mut Self) -> (T, bool),
+        translate: impl FnOnce(&mut Self) -> (T, bool),
     ) -> T {
-        let Some(cache) = self.cache.as_deref_mut() else { return translate(self).0 };
-        let (key, snapshot) = (cache.key(inputs), self.snapshot);
-        let is_current = |unit: &Rc<TranslatedUnit>| {
-            unit.lookups.iter().all(|(id, revision)| snapshot.revision_of(id) == *revision)
-                && unit
-                    .part
-                    .assumed_outages
-                    .iter()
-                    .all(|(source, is_down)| snapshot.lacks_endpoints(source) == *is_down)
-        };
-        let (unit, is_reusable) = match cache.previous.remove(&key).filter(is_current) {
-            Some(unit) => (unit, true),
-            None => {
-                cache.translated_units += 1;
-                self.translate_alone(&mut translate)
-            }
-        };
-        let Some(result) = unit.result.downcast_ref::<T>().cloned() else {
-            return translate(self).0;
-        };
-        self.append(&unit.part);
-        if let Some(cache) = self.cache.as_deref_mut().filter(|_| is_reusable) {
+        let Some(cache) = self.cache.take() else { return translate(self).0 };
+        let key = cache.key(inputs);
+        let cached = cache.previous.remove(&key).and_then(|mut unit| {
+            let result =
+                unit.revalidate(self.snapshot).then(|| unit.result.downcast_ref::<T>().cloned())??;
+            Some((unit, result, true))
+        });
+        let (unit, result, is_reusable) = cached.unwrap_or_else(|| self.translate_alone(cache, translate));
+        self.append(&unit, cache.translation);
+        if is_reusable {
             cache.current.insert(key, unit);
         }
+        self.cache = Some(cache);
         result
     }
 
-    fn translate_alone<T: 'static>(
+    fn translate_alone<T: Clone + 'static>(
         &self,
+        cache: &mut TranslationCache,
         translate: impl FnOnce(&mut Self) -> (T, bool),
-    ) -> (Rc<TranslatedUnit>, bool) {
+    ) -> (TranslatedUnit, T, bool) {
+        cache.translated_units += 1;
         let mut builder = self.for_one_unit();
         let (result, is_reusable) = translate(&mut builder);
-        let services =
-            builder.service_lookups.take().into_iter().map(|name| ObjectId { kind: Kind::Service, name });
-        let part = builder.finish();
+        let PartBuilder { mut part, routes, service_lookups, .. } = builder;
+        let services = service_lookups.take().into_iter().map(|name| ObjectId { kind: Kind::Service, name });
         let lookups = services.chain(part.referenced.iter().cloned());
-        let lookups = lookups
-            .map(|id| (self.snapshot.revision_of(&id), id))
-            .map(|(revision, id)| (id, revision))
-            .collect();
-        (Rc::new(TranslatedUnit { part, lookups, result: Box::new(result) }), is_reusable)
+        let unit = TranslatedUnit {
+            routes: routes.into_indexed(),
+            lookups: lookups.map(|id| (id.clone(), self.snapshot.revision_of(&id))).collect(),
+            checked_at: self.snapshot.lookup_revision,
+            entries: cache.entries.take_from(&mut part),
+            remainder: (part != Part::default()).then(|| Box::new(part)),
+            result: Box::new(result.clone()),
+        };
+        (unit, result, is_reusable)
     }
 
-    fn append(&mut self, part: &Part) {
+    fn append(&mut self, unit: &TranslatedUnit, translation: u64) {
+        unit.entries.iter().for_each(|entry| entry.add_to(&mut self.part, translation));
+        for route in &unit.routes {
+            self.routes.push(route.clone());
+        }
+        let Some(remainder) = &unit.remainder else { return };
         let Part {
             document,
+            routes: _,
+            endpoint_sources: _,
             secrets,
-            endpoint_sources,
             referenced,
             assumed_outages,
-            route_owners,
             secret_owners,
             key_pairs,
             stream_owners,
-        } = part;
+        } = &**remainder;
         let own = &mut self.part;
-        for (name, service) in &document.services {
-            if !own.document.services.contains_key(name) {
-                own.document.services.insert(name.clone(), service.clone());
-                own.endpoint_sources
-                    .extend(endpoint_sources.get(name).map(|source| (name.clone(), source.clone())));
-            }
-        }
-        own.document.policies.extend(document.policies.clone());
         own.document.budgets.extend(document.budgets.clone());
         own.document.certificates.extend(document.certificates.clone());
         own.secrets.extend(secrets.clone());
@@ -87,10 +82,6 @@ impl PartBuilder<'_> {
         own.assumed_outages.extend(assumed_outages.clone());
         for (name, owner) in secret_owners {
             self.record_secret_owner(name, owner.clone());
-        }
-        for (route, owner) in document.routes.iter().zip(route_owners) {
-            self.owner.clone_from(owner);
-            self.push_route(route.clone());
         }
     }
 }

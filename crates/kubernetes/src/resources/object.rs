@@ -139,9 +139,13 @@ impl Owner {
 
 /// Sorts objects by age and then by name. In a conflict, the earlier object in this order wins.
 pub(crate) fn oldest_first<'a, S>(objects: impl IntoIterator<Item = &'a Object<S>>) -> Vec<&'a Object<S>> {
-    let mut objects: Vec<_> = objects.into_iter().collect();
-    objects.sort_by_key(|object| object.seniority());
-    objects
+    let mut objects: Vec<_> = objects.into_iter().map(|object| (object.created, object)).collect();
+    // The tables are sorted by name, so objects of the same age need few comparisons of names after a stable sort by age.
+    objects.sort_by_key(|(created, _)| *created);
+    for same_age in objects.chunk_by_mut(|one, next| one.0 == next.0) {
+        same_age.sort_by_key(|(_, object)| &object.id.name);
+    }
+    objects.into_iter().map(|(_, object)| object).collect()
 }
 
 /// The status of an object as the API server last reported it.

@@ -48,6 +48,8 @@ pub struct Snapshot {
     updates: u64,
     /// The latest revision of all objects that can affect any route, such as Gateways and ReferenceGrants.
     pub(crate) shared_revision: u64,
+    /// The latest revision of all Services, Secrets and ConfigMaps.
+    pub(crate) lookup_revision: u64,
 }
 
 /// The effect of an update to a [`Snapshot`].
@@ -138,10 +140,12 @@ impl Snapshot {
         self.updates += 1;
         let change =
             self.update_tables(id, new.map(|(metadata, object)| (metadata, object, self.updates)))?;
-        let is_tracked = matches!(id.kind, Kind::Ingress | Kind::Service | Kind::Secret | Kind::ConfigMap)
-            || self.routes.contains_key(&id.kind);
-        if change == Change::Configuration && !is_tracked {
-            self.shared_revision = self.updates;
+        if change == Change::Configuration {
+            match id.kind {
+                Kind::Service | Kind::Secret | Kind::ConfigMap => self.lookup_revision = self.updates,
+                kind if kind == Kind::Ingress || self.routes.contains_key(&kind) => {}
+                _ => self.shared_revision = self.updates,
+            }
         }
         Ok(change)
     }
