@@ -213,6 +213,7 @@ impl<'a> DocumentSync<'a> {
         loop {
             store.wait_for_lists().await;
             let started_at = Instant::now();
+            self.gateway.rejections.set_forbidden_objects(self.referenced.forbidden());
             let GatewayState { shared_policies, rejections, .. } = &self.gateway;
             let mut translation =
                 Translator { snapshot: &store.snapshot.borrow(), settings: self.settings, shared_policies }

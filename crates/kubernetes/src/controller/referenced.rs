@@ -43,6 +43,8 @@ struct Reader {
     /// The referenced objects to read, each with the version that a watch has reported.
     stale: RefCell<BTreeMap<ObjectId, Option<String>>>,
     has_stale: Notify,
+    /// The referenced objects whose latest read the API server has refused.
+    forbidden: RefCell<BTreeSet<ObjectId>>,
 }
 
 impl ReferencedObjects {
@@ -52,6 +54,7 @@ impl ReferencedObjects {
             referenced: RefCell::default(),
             stale: RefCell::default(),
             has_stale: Notify::new(),
+            forbidden: RefCell::default(),
         });
         let mut tasks = JoinSet::new();
         tasks.spawn_local(Rc::clone(&reader).read_stale());
@@ -81,13 +84,19 @@ impl ReferencedObjects {
         has_new
     }
 
+    /// Returns the referenced objects that the controller may not read.
+    pub fn forbidden(&self) -> BTreeSet<ObjectId> {
+        self.reader.forbidden.borrow().clone()
+    }
+
     /// Drops all other objects from the store.
     pub fn retain(&mut self, referenced: &BTreeSet<ObjectId>) {
-        let Reader { context, referenced: own, stale, .. } = &*self.reader;
+        let Reader { context, referenced: own, stale, forbidden, .. } = &*self.reader;
         own.borrow_mut().retain(|id| {
             let is_referenced = referenced.contains(id);
             if !is_referenced {
                 stale.borrow_mut().remove(id);
+                forbidden.borrow_mut().remove(id);
                 context.store.remove(id);
                 context.store.complete_list(&Scope::of_object(id));
             }
@@ -199,11 +208,16 @@ impl Reader {
             return Ok(());
         }
         let store = &self.context.store;
+        if result.is_ok() && self.forbidden.borrow_mut().remove(&id) {
+            store.configuration_changed.notify_one();
+        }
         match result.map(|list| list.items.into_iter().next()) {
             Ok(Some(object)) => store.insert(id.kind, object),
             Ok(None) => store.remove(&id),
-            // A known object is retained, and an unknown object is reported as missing.
-            Err(kube::Error::Api(status)) if status.code == 403 => {}
+            // A known object is retained.
+            Err(kube::Error::Api(status)) if status.code == 403 => {
+                self.forbidden.borrow_mut().insert(id.clone());
+            }
             Err(error) => {
                 self.mark_stale(id, None);
                 return Err(error);

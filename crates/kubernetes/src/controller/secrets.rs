@@ -59,6 +59,10 @@ pub(super) struct SecretSync<'a> {
     displacing: Vec<String>,
     /// The names of the secrets that were given up. A renewal frees their space again when its previous value is deleted.
     displaced: Vec<String>,
+    /// The names of the refused secrets that displace nothing. They are submitted again after a deletion.
+    awaiting_space: BTreeSet<String>,
+    /// Whether a secret was deleted since `awaiting_space` was last submitted.
+    has_deleted: bool,
 }
 
 impl<'a> SecretSync<'a> {
@@ -73,12 +77,15 @@ impl<'a> SecretSync<'a> {
             lacking_space: Vec::new(),
             displacing: Vec::new(),
             displaced: Vec::new(),
+            awaiting_space: BTreeSet::new(),
+            has_deleted: false,
         }
     }
 
     /// Continues with the names that the gateway has listed, and with new `rejections`.
     pub fn reload(&mut self, stored: BTreeSet<String>, rejections: &mut Rejections) {
         self.stored = stored;
+        self.awaiting_space.clear();
         self.release(rejections);
     }
 
@@ -127,9 +134,13 @@ impl<'a> SecretSync<'a> {
             // A deletion with an unknown outcome must not leave the secret among the stored ones.
             self.stored.remove(name);
             match self.admin.delete_secret(name).await {
-                Ok(()) | Err(Error::Refused { status: 404 | 409, .. }) => _ = self.unused.pop(),
+                Ok(()) => self.has_deleted |= self.unused.pop().is_some(),
+                Err(Error::Refused { status: 404 | 409, .. }) => _ = self.unused.pop(),
                 Err(error) => self.pause_after(&error).await,
             }
+        }
+        if self.displacing.is_empty() && take(&mut self.has_deleted) {
+            self.displaced.extend(take(&mut self.awaiting_space));
         }
         // The displaced secrets get one more attempt, after the secrets for which they have made space.
         let retried = if self.displacing.is_empty() { &mut self.displaced } else { &mut self.displacing };
@@ -152,11 +163,24 @@ impl<'a> SecretSync<'a> {
     /// Returns whether nothing that is served now would fail while the secret is deferred. A certificate has a previous version to
     /// fall back on. Other replaced values, such as passwords, must not stay in use.
     fn can_wait(&self, secret: &NewSecret, part: &Part) -> bool {
-        let Some(prefix) = label_prefix_of(&secret.name).filter(|_| secret.owner.is_some()) else {
-            return false;
-        };
-        let mut following = self.stored.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        part.key_pairs.contains(&secret.name) || following.next().is_none_or(|name| !name.starts_with(prefix))
+        secret.owner.is_some()
+            && label_prefix_of(&secret.name).is_some()
+            && (part.key_pairs.contains(&secret.name) || self.stored_versions(&secret.name).next().is_none())
+    }
+
+    /// Returns the stored secrets that were derived from the same object as `name`.
+    fn stored_versions<'s>(&'s self, name: &'s str) -> impl Iterator<Item = &'s String> {
+        label_prefix_of(name).into_iter().flat_map(|prefix| {
+            let following = self.stored.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            following.take_while(move |name| name.starts_with(prefix))
+        })
+    }
+
+    /// Returns whether `name` replaces a value that is deleted once `part` is active, and so needs no other object's space. A previous
+    /// certificate stays in use instead.
+    fn frees_own_space(&self, name: &str, part: &Part) -> bool {
+        !part.key_pairs.contains(name)
+            && self.stored_versions(name).any(|previous| !part.secret_owners.contains_key(previous))
     }
 
     /// Lets the translation use all secrets other than those of the backlog.
@@ -212,12 +236,13 @@ impl<'a> SecretSync<'a> {
         for NewSecret { name, value, owner } in take(&mut self.lacking_space) {
             let is_newer = |holder: &Owner| owner.as_ref().is_none_or(|own| own.is_older_than(holder));
             let mut freed = 0;
-            let Some(last) =
+            let last =
                 holders.iter().rev().take_while(|holder| is_newer(holder.0)).position(|(.., bytes)| {
                     freed += bytes;
                     freed >= value.len()
-                })
-            else {
+                });
+            let Some(last) = last.filter(|_| !self.frees_own_space(&name, part)) else {
+                self.awaiting_space.insert(name);
                 continue;
             };
             for (_, displaced, _) in holders.drain(holders.len() - 1 - last..) {

@@ -9,6 +9,7 @@ use gogate_config::spec::Credential;
 
 use super::{
     classes::unsupported_parameters,
+    hostnames::covers,
     listeners::{GatewayPort, ResolvedListener},
     ports::Port,
     references::{admits_namespace, gogate_annotations, resolve},
@@ -88,7 +89,16 @@ impl<'a> GatewayInstance<'a> {
             for spec in specs {
                 let mut listener =
                     ResolvedListener::new(builder, object, owner, spec, specs, &gateway.listeners);
-                let hostname = listener.conflict.is_none().then_some(spec.hostname.as_str());
+                // A ListenerSet that does not work must not take a host from another object's listener that does.
+                let serves_host = |other: &ResolvedListener<'_>| {
+                    other.owner != owner
+                        && other.port() == listener.port()
+                        && other.failure().is_none()
+                        && covers(&other.spec.hostname, &spec.hostname)
+                };
+                let yields_host = listener.conflict.is_some()
+                    || (listener.failure().is_some() && gateway.listeners.iter().any(serves_host));
+                let hostname = (!yields_host).then_some(spec.hostname.as_str());
                 if listener.protocol.is_some()
                     && let Err(message) = gateway.reserve_port(builder, allocator, listener.port(), hostname)
                 {

@@ -5,6 +5,7 @@ use std::{
     hash::{Hash, Hasher},
 };
 
+use gogate_config::path_regex;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressRule};
 
 use super::{
@@ -28,7 +29,7 @@ pub(super) struct Host<'a> {
     pub rule_name: &'a str,
     /// Whether this host only redirects to `rule_name`.
     pub is_redirect: bool,
-    /// The Ingresses other than canaries, oldest first.
+    /// The Ingresses other than canaries, oldest first. ACME solvers come last, so that they do not own the host.
     pub members: Vec<Member<'a>>,
     pub canaries: Vec<Member<'a>>,
 }
@@ -38,6 +39,23 @@ pub(super) struct Host<'a> {
 pub(super) struct Member<'a> {
     pub ingress: &'a Ingress<'a>,
     pub paths: Vec<&'a HTTPIngressPath>,
+}
+
+impl Member<'_> {
+    /// Returns whether the Ingress only answers ACME challenges on this host, as those of cert-manager do.
+    pub fn is_solver(&self) -> bool {
+        let spec = &self.ingress.object.spec;
+        spec.tls.is_none()
+            && spec.default_backend.is_none()
+            && !self.paths.is_empty()
+            && self.paths.iter().all(|path| path.path.as_deref().is_some_and(is_acme_challenge))
+    }
+}
+
+/// Returns whether a path serves only HTTP-01 challenges, which a CA requests without TLS or credentials.
+pub(super) fn is_acme_challenge(path: &str) -> bool {
+    let rest = path.strip_prefix("/.well-known/acme-challenge");
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) && path_regex::is_grouped(path)
 }
 
 impl<'a> Host<'a> {
@@ -52,7 +70,12 @@ impl<'a> Host<'a> {
 
     /// Returns whether the settings of `ingress` may apply to all paths of the host.
     pub fn accepts_settings_of(&self, ingress: &Ingress<'_>) -> bool {
-        self.ingresses().all(|other| ingress.may_affect(other))
+        self.members.iter().all(|other| ingress.may_affect(other.ingress) || other.is_solver())
+    }
+
+    /// Returns whether the host exists only for ACME challenges. Whatever served its other requests before then still does.
+    pub fn has_only_solvers(&self) -> bool {
+        !self.members.is_empty() && self.members.iter().all(Member::is_solver)
     }
 
     pub fn is_shared_by_namespaces(&self) -> bool {
@@ -150,19 +173,35 @@ pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
             if is_canary { &mut host.canaries } else { &mut host.members }.push(Member { ingress, paths });
         }
     }
-    // The requests of an Ingress that restricts access must not reach the namespace's other paths when that Ingress is left out.
     for ingress in ingresses.iter().filter(|ingress| ingress.is_oversized && ingress.is_protected) {
-        let rules = ingress.object.spec.rules.iter().flatten();
-        for name in rules.map(|rule| rule.host.as_deref().unwrap_or_default()).collect::<BTreeSet<_>>() {
-            if let Some(host) = hosts.get_mut(name) {
-                host.members.push(Member { ingress, paths: Vec::new() });
-            }
-        }
+        add_oversized(&mut hosts, ingress);
+    }
+    for host in hosts.values_mut().filter(|host| host.members.len() > 1) {
+        host.members.sort_by_key(Member::is_solver);
     }
     for ingress in admitted {
         add_derived_hosts(&mut hosts, ingress);
     }
     hosts
+}
+
+/// Adds an Ingress that is left out, without its paths, to the hosts that now receive its requests. The Ingress restricts access, so
+/// these requests must not reach the other paths of its namespace.
+fn add_oversized<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
+    let named =
+        ingress.object.spec.rules.iter().flatten().map(|rule| rule.host.as_deref().unwrap_or_default());
+    let aliases = ingress.text("server-alias").into_iter().flat_map(split_aliases).take(ALIASES_MAX);
+    let receiver = |name: &str| {
+        let wildcard = name.find('.').map(|dot| format!("*{}", &name[dot..]));
+        let candidates = [Some(name), wildcard.as_deref(), Some("")].into_iter().flatten();
+        let host = candidates.filter_map(|name| hosts.get(name)).find(|host| !host.has_only_solvers())?;
+        let is_related =
+            host.name == name || host.ingresses().any(|own| own.namespace() == ingress.namespace());
+        is_related.then(|| host.name.clone())
+    };
+    for name in named.chain(aliases).filter_map(receiver).collect::<BTreeSet<_>>() {
+        hosts.entry(name).and_modify(|host| host.members.push(Member { ingress, paths: Vec::new() }));
+    }
 }
 
 /// Adds the hosts of `server-alias` and `from-to-www-redirect`. They replace a host that a rule names only if
@@ -172,6 +211,10 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
         return;
     }
     let mut names = ingress.object.spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref());
+    // The solver of a certificate for a derived host joins that host, instead of replacing it.
+    let is_own_solver =
+        |member: &Member<'_>| member.is_solver() && member.ingress.namespace() == ingress.namespace();
+    let yields = |member: &Member<'_>| is_own_solver(member) || !member.ingress.may_affect(ingress);
     let mut derive = |name: String, from: &str, is_redirect: bool| {
         let Some(origin) = hosts.get(from) else { return };
         let annotation = if is_redirect { "from-to-www-redirect" } else { "server-alias" };
@@ -182,11 +225,13 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
             );
         } else if origin.owner() != Some(ingress.namespace()) {
             ingress.ignore(annotation, &format!("the oldest Ingress of `{from}` is in another namespace"));
-        } else if hosts.get(&name).is_none_or(|host| host.ingresses().all(|rival| !rival.may_affect(ingress)))
-        {
-            let replaced =
-                hosts.insert(name.clone(), Host { name: name.clone(), is_redirect, ..origin.clone() });
-            for rival in replaced.iter().flat_map(|host| host.members.iter().chain(&host.canaries)) {
+        } else if hosts.get(&name).is_none_or(|host| host.members.iter().all(yields)) {
+            let mut derived = Host { name: name.clone(), is_redirect, ..origin.clone() };
+            let replaced = hosts.remove(&name).unwrap_or_default();
+            let (solvers, rivals): (Vec<_>, Vec<_>) = replaced.members.into_iter().partition(is_own_solver);
+            derived.members.extend(solvers);
+            hosts.insert(name.clone(), derived);
+            for rival in rivals.iter().chain(&replaced.canaries) {
                 let problem = format!(
                     "the host `{name}` is not served: the older Ingress {} has it from `{annotation}`",
                     ingress.name()

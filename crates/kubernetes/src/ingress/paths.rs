@@ -1,6 +1,6 @@
 //! Converts the paths of a host into route matches that have the same precedence as nginx's locations.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::HashMap};
 
 use gogate_config::{path_regex, spec::MatchSpec};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use regex::Regex;
 
 use super::{
-    hosts::{Host, Member},
+    hosts::{Host, Member, is_acme_challenge},
     model::Ingress,
 };
 use crate::part::values::{exact_path, literal_start, normalize_path, path_prefix};
@@ -42,10 +42,8 @@ impl<'a> Path<'a> {
         }
     }
 
-    /// Returns whether the path serves only HTTP-01 challenges, which a CA requests without TLS or credentials.
     pub fn is_acme_challenge(self) -> bool {
-        let rest = self.text.strip_prefix("/.well-known/acme-challenge");
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) && path_regex::is_grouped(self.text)
+        is_acme_challenge(self.text)
     }
 
     pub fn rewrite_target<'i>(self, ingress: &Ingress<'i>) -> Option<&'i str> {
@@ -79,15 +77,52 @@ pub(super) struct Location<'a> {
 
 impl Location<'_> {
     /// Returns whether this is an expression such as `/(.*)`, which means the same as the prefix `/`.
-    pub fn matches_all_paths(&self) -> bool {
+    fn matches_all_paths(&self) -> bool {
         let Ok(MatchSpec { path_regex: Some(regex), .. }) = &self.conditions else { return false };
         let matches = |regex: Regex| ["/", "/any/other-path"].into_iter().any(|path| regex.is_match(path));
         self.path.start() == "/" && Regex::new(&format!("^(?:{regex})$")).is_ok_and(matches)
     }
 }
 
+/// The oldest Ingress for each path of a shared host that another namespace could take with a different spelling.
+#[derive(Default)]
+pub(super) struct OlderPaths<'a> {
+    root: Option<&'a Ingress<'a>>,
+    /// The paths of the type `ImplementationSpecific`, which rank below a `Prefix` with the same text.
+    beginnings: HashMap<&'a str, &'a Ingress<'a>>,
+}
+
+impl<'a> OlderPaths<'a> {
+    pub fn new(host: &Host<'a>, locations: &[Location<'a>]) -> Self {
+        let mut paths = Self::default();
+        if !host.is_shared_by_namespaces() {
+            return paths;
+        }
+        let mut served: Vec<_> =
+            locations.iter().filter(|own| own.conditions.is_ok() && !own.is_default).collect();
+        served.sort_by_key(|location| location.member);
+        for location in served {
+            let ingress = host.members[location.member].ingress;
+            if location.path == Path::ROOT || location.matches_all_paths() {
+                paths.root.get_or_insert(ingress);
+            } else if location.path.r#type == PathType::ImplementationSpecific {
+                paths.beginnings.entry(location.path.text).or_insert(ingress);
+            }
+        }
+        paths
+    }
+
+    /// Returns the older Ingress of another namespace whose requests `location` would take.
+    pub fn equivalent_of(&self, ingress: &Ingress<'_>, location: &Location<'_>) -> Option<&'a Ingress<'a>> {
+        let is_protected = |older: &&'a Ingress<'a>| !ingress.may_affect(older);
+        let beginning = self.beginnings.get(location.path.text.trim_end_matches('/')).copied();
+        let beginning = beginning.filter(is_protected).filter(|_| location.path.r#type == PathType::Prefix);
+        beginning.or_else(|| self.root.filter(is_protected).filter(|_| location.matches_all_paths()))
+    }
+}
+
 /// Returns the locations of a host in the order in which they must be tried. The last location matches every
-/// path, so that no request falls through to a wildcard host or to the rules without a host.
+/// path, so that no request falls through to a wildcard host or to the rules without a host, unless the host has only ACME solvers.
 pub(super) fn locations<'a>(host: &Host<'a>) -> Vec<Location<'a>> {
     let mut locations = Vec::new();
     for (member, rules) in host.members.iter().enumerate() {
@@ -111,7 +146,7 @@ pub(super) fn locations<'a>(host: &Host<'a>) -> Vec<Location<'a>> {
         order_literal_locations(&mut locations);
     }
     let has_root = locations.iter().any(|location| location.conditions == Ok(MatchSpec::default()));
-    if !has_root && !host.members.is_empty() {
+    if !has_root && !host.members.is_empty() && !host.has_only_solvers() {
         let mut backends =
             host.ingresses().map(|ingress| ingress.object.spec.default_backend.as_ref()).enumerate();
         let (member, backend) = backends.find(|(_, backend)| backend.is_some()).unwrap_or_default();

@@ -12,7 +12,7 @@ use super::{
     hosts::Host,
     listeners::{HTTP, HTTPS, Listeners},
     model::{Denial, Ingress, Reason},
-    paths::{self, Location, Path},
+    paths::{self, Location, OlderPaths},
     policies::RouteSettings,
     rewrite,
     snippets::{EXACT_PATH_PRIORITY, SERVER_RESPONSE_PRIORITY},
@@ -64,6 +64,14 @@ pub(super) fn add_host<'a>(
             &[HTTP, HTTPS],
             rewrite::redirect(format!("{{scheme}}://{}{{uri}}", host.rule_name), 308),
         );
+        for location in locations
+            .iter()
+            .filter(|location| host.members[location.member].is_solver() && !location.is_default)
+        {
+            let settings =
+                RouteSettings::new(routes.builder, host.members[location.member].ingress, host, tls);
+            routes.add_location(location, &settings, None, !settings.denials.is_empty());
+        }
         return;
     }
     if routes.requires_certificate {
@@ -97,14 +105,12 @@ pub(super) fn add_host<'a>(
         }
     }
     let mut winners = HashMap::new();
-    let root = locations.iter().find(|location| location.path == Path::ROOT && !location.is_default);
-    let root = root.map(|location| host.members[location.member].ingress);
+    let older_paths = OlderPaths::new(host, &locations);
     for location in &locations {
         let (ingress, settings) = (host.members[location.member].ingress, &settings[location.member]);
         if let Ok(MatchSpec { path, path_prefix, path_regex, .. }) = &location.conditions {
-            let older_root = root.filter(|root| !ingress.may_affect(root) && location.matches_all_paths());
-            let winner = match older_root {
-                Some(root) => root.name(),
+            let winner = match older_paths.equivalent_of(ingress, location) {
+                Some(older) => older.name(),
                 None => *winners.entry([path, path_prefix, path_regex]).or_insert(ingress.name()),
             };
             if winner != ingress.name() {

@@ -1,8 +1,11 @@
 //! Translates the TLS settings of a host: its certificate, client authentication and passthrough.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use gogate_config::spec::{Credential, ServerNameSpec, ServiceSpec};
+use gogate_config::{
+    pem,
+    spec::{Credential, ServerNameSpec, ServiceSpec},
+};
 
 use super::{
     backends,
@@ -34,9 +37,10 @@ pub(super) struct HostTls<'a> {
     pub conflicts: BTreeMap<&'a QualifiedName, Denial>,
 }
 
-struct ClientVerification<'a> {
+struct ClientVerification {
     mode: ClientAuth,
-    ca_text: &'a str,
+    /// The CA certificates, regardless of their order and their formatting.
+    authorities: BTreeSet<Vec<u8>>,
     ca: Credential,
 }
 
@@ -45,6 +49,9 @@ pub(super) fn translate<'a>(
     host: &Host<'a>,
     hosts: &Hosts<'a>,
 ) -> HostTls<'a> {
+    if host.has_only_solvers() {
+        return HostTls::default();
+    }
     let wildcard_above = |(dot, _): (usize, &str)| hosts.get(&format!("*{}", &host.name[dot..]));
     let parent = host.name.match_indices('.').next().and_then(wildcard_above);
     let source = [Some(host), parent].into_iter().flatten().find(|host| host.ingresses().any(has_tls));
@@ -59,8 +66,8 @@ pub(super) fn translate<'a>(
     if let Some(service) = passthrough_service(builder, host) {
         entry =
             ServerNameSpec { passthrough: Some(true), service: Some(service), ..ServerNameSpec::default() };
-    } else if let Some(source) = source {
-        entry.certificates.extend(certificate(builder, host, source));
+    } else if source.is_some() {
+        entry.certificates.extend(certificate(builder, host, parent));
     }
     // An empty entry prevents a wildcard's settings from applying to this host.
     let is_below_wildcard = wildcards_above(host, hosts).next().is_some();
@@ -73,23 +80,45 @@ fn has_tls(ingress: &Ingress<'_>) -> bool {
     ingress.object.spec.tls.as_ref().is_some_and(|entries| !entries.is_empty())
 }
 
-/// Selects the certificate of `host` from the Ingresses of `source`, which is that host or the wildcard above it.
-fn certificate(builder: &mut PartBuilder<'_>, host: &Host<'_>, source: &Host<'_>) -> Option<String> {
-    let consequence = format!("`{}` is served with the default certificate", host.name);
-    let candidates = source.ingresses().filter(|ingress| has_tls(ingress));
-    // Another namespace may provide the certificate only if it shares the host and the owner provides none.
-    let (own, foreign): (Vec<_>, Vec<_>) =
-        candidates.partition(|ingress| Some(ingress.namespace()) == host.owner());
-    if own.is_empty() && source.name != host.name {
+/// Returns whether an entry of `spec.tls` is meant for `host`. An entry without hosts is meant for all.
+fn names_host(ingress: &Ingress<'_>, host: &str) -> bool {
+    let parent = host.find('.').map(|dot| &host[dot..]);
+    ingress.object.spec.tls.iter().flatten().any(|entry| {
+        let names = entry.hosts.as_deref().unwrap_or_default();
+        let is_wildcard_above = |name: &str| parent.is_some() && name.strip_prefix('*') == parent;
+        names.is_empty() || names.iter().any(|name| name == host || is_wildcard_above(name))
+    })
+}
+
+/// Selects the first usable certificate for `host`. The owner's Ingresses come first, then the owner's Ingresses for the `wildcard`
+/// above the host. The other namespaces that share the host provide the certificate only if the owner requests no TLS for it.
+fn certificate<'a>(
+    builder: &mut PartBuilder<'_>,
+    host: &Host<'a>,
+    wildcard: Option<&Host<'a>>,
+) -> Option<String> {
+    let sources = [Some(host), wildcard.filter(|wildcard| wildcard.name != host.name)].into_iter().flatten();
+    let candidates = sources
+        .flat_map(|source| source.ingresses().filter(|own| has_tls(own)).map(move |own| (source, own)));
+    let (own, mut foreign): (Vec<_>, Vec<_>) =
+        candidates.partition(|(_, ingress)| Some(ingress.namespace()) == host.owner());
+    if let ([], [(source, _), ..]) = (&own[..], &foreign[..])
+        && source.name != host.name
+    {
         let message = format!(
-            "{consequence}: the certificate of `{}` belongs to another namespace; add `spec.tls`",
-            source.name
+            "`{}` is served with the default certificate: the certificate of `{}` belongs to another namespace; add `spec.tls`",
+            host.name, source.name
         );
         host.ingresses().for_each(|ingress| ingress.warn(Reason::Differs, message.clone()));
         return None;
     }
-    let mut failures = Vec::new();
-    for ingress in if own.is_empty() { foreign } else { own } {
+    foreign.retain(|(source, _)| source.name == host.name);
+    // An owner that requests TLS may rely on the default certificate, which no other namespace may replace.
+    let has_default = builder.settings.default_certificate.is_some();
+    let is_claimed = own.iter().any(|(source, ingress)| has_default || names_host(ingress, &source.name));
+    let ignored = if is_claimed { std::mem::take(&mut foreign) } else { Vec::new() };
+    let (mut failures, mut selected) = (Vec::new(), None);
+    'search: for (source, ingress) in own.into_iter().chain(foreign) {
         builder.set_owner(ingress.object);
         let entries = ingress.object.spec.tls.iter().flatten();
         let (listed, unlisted): (Vec<_>, Vec<_>) =
@@ -103,18 +132,31 @@ fn certificate(builder: &mut PartBuilder<'_>, host: &Host<'_>, source: &Host<'_>
             match add_certificate(builder, name, &host.name, is_listed) {
                 Ok(KeyPair { reference, ignored_update }) => {
                     ignored_update.into_iter().for_each(|message| ingress.warn(Reason::Differs, message));
-                    return Some(reference);
+                    selected = Some((reference, (&source.name, ingress.namespace())));
+                    break 'search;
                 }
                 // Thousands of events about a state that ends by itself would only delay the statuses.
                 Err((_, problem)) if problem == DEFERRED_SECRET => {}
-                Err(failure) => failures.push((ingress, failure)),
+                Err(failure) => failures.push((source, ingress, failure)),
             }
         }
     }
-    for (ingress, (reason, problem)) in failures {
-        ingress.warn(reason, format!("{consequence}: {problem}"));
+    for (source, ingress, (reason, problem)) in failures {
+        let substitute = match &selected {
+            None => "the default certificate",
+            Some((_, origin)) if *origin == (&source.name, ingress.namespace()) => continue,
+            Some(_) => "the certificate of another Ingress",
+        };
+        ingress.warn(reason, format!("`{}` is served with {substitute}: {problem}", host.name));
     }
-    None
+    for (_, ingress) in ignored.into_iter().filter(|_| selected.is_none()) {
+        let problem = "its oldest namespace requests TLS too, and has no usable certificate";
+        ingress.warn(
+            Reason::Differs,
+            format!("`{}` is served with the default certificate: {problem}", host.name),
+        );
+    }
+    selected.map(|(reference, _)| reference)
 }
 
 fn add_certificate(
@@ -124,7 +166,13 @@ fn add_certificate(
     is_listed: bool,
 ) -> Result<KeyPair<String>, (Reason, String)> {
     let id = ObjectId { kind: Kind::Secret, name };
-    let secret = builder.contents(&id).map_err(|problem| (Reason::MissingCertificate, problem))?;
+    let secret = match builder.contents(&id) {
+        Ok(secret) => secret,
+        Err(_) if builder.rejections.is_forbidden(&id) && builder.is_served_with(host, &id.name) => {
+            return builder.add_certificate(&id.name).map_err(|problem| (Reason::Differs, problem));
+        }
+        Err(problem) => return Err((Reason::MissingCertificate, problem)),
+    };
     match secret.spec.certificate() {
         Ok(certificate) if certificate.covers(host) => {}
         // ingress-nginx also accepts a certificate that has its host only in the common name.
@@ -143,20 +191,22 @@ fn add_client_auth<'a>(
     tls: &mut HostTls<'a>,
     entry: &mut ServerNameSpec,
 ) {
-    let mut oldest: Option<ClientVerification<'_>> = None;
+    let mut oldest: Option<ClientVerification> = None;
     for ingress in host.ingresses() {
         builder.set_owner(ingress.object);
         match (client_verification(builder, host, ingress), &oldest) {
             (Ok(Some(_)), None) if !host.accepts_settings_of(ingress) => {
                 let problem = format!(
-                    "it would also apply to an older Ingress of another namespace on `{}`; add it there first, or use another host",
+                    "it would also apply to an older Ingress of another namespace on `{}`; add it there first, recreate that Ingress, or use another host",
                     host.name
                 );
                 tls.failures.push((ingress, Denial::annotation("auth-tls-secret", problem)));
             }
             (Err(denial), _) => tls.failures.push((ingress, denial)),
             (Ok(verification), None) => oldest = verification,
-            (Ok(Some(own)), Some(oldest)) if (own.mode, own.ca_text) != (oldest.mode, oldest.ca_text) => {
+            (Ok(Some(own)), Some(oldest))
+                if (own.mode, &own.authorities) != (oldest.mode, &oldest.authorities) =>
+            {
                 let problem = format!(
                     "an older Ingress of `{}` has another CA or mode; use the same, or another host",
                     host.name
@@ -173,11 +223,11 @@ fn add_client_auth<'a>(
     }
 }
 
-fn client_verification<'s>(
-    builder: &mut PartBuilder<'s>,
+fn client_verification(
+    builder: &mut PartBuilder<'_>,
     host: &Host<'_>,
     ingress: &Ingress<'_>,
-) -> Result<Option<ClientVerification<'s>>, Denial> {
+) -> Result<Option<ClientVerification>, Denial> {
     const SECRET: &str = "auth-tls-secret";
     if ingress.text("auth-tls-match-cn").is_some() {
         let problem = "subjects cannot be matched; use a CA for these clients only, or check X-Forwarded-Client-Cert in the backend";
@@ -212,7 +262,12 @@ fn client_verification<'s>(
     let ca = builder
         .add_ca_bundle(std::slice::from_ref(&secret.id))
         .map_err(|problem| Denial::annotation(SECRET, problem))?;
-    Ok(Some(ClientVerification { mode, ca, ca_text: secret.spec.value("ca.crt")? }))
+    let certificates = pem::certificates(secret.spec.value("ca.crt")?).map_err(|(problem, _)| problem)?;
+    Ok(Some(ClientVerification {
+        mode,
+        ca,
+        authorities: certificates.iter().map(|der| der.to_vec()).collect(),
+    }))
 }
 
 /// Returns the service that receives the host's TLS connections undecrypted.
@@ -221,14 +276,11 @@ fn passthrough_service(builder: &mut PartBuilder<'_>, host: &Host<'_>) -> Option
         !host.is_redirect && matches!(member.ingress.strict_flag("ssl-passthrough"), Ok(Some(true)))
     };
     let Member { ingress, paths } = host.members.iter().find(is_requested)?;
-    let is_solver = |member: &Member<'_>| {
-        !member.paths.is_empty() && member.paths.iter().all(|path| Path::of(path).is_acme_challenge())
-    };
     let root = paths.iter().find(|path| Path::of(path).text == "/").map(|path| &path.backend);
     let problem = if host.owner() != Some(ingress.namespace()) || !host.accepts_settings_of(ingress) {
         "the rule needs a host whose oldest Ingress is in this namespace, and that no other namespace used earlier".to_owned()
     } else if let Some(member) = host.members.iter().find(|member| {
-        member.ingress.is_protected && member.ingress.may_affect(ingress) && !is_solver(member)
+        member.ingress.is_protected && member.ingress.may_affect(ingress) && !member.is_solver()
     }) {
         format!("passthrough would bypass the access restrictions of Ingress {}", member.ingress.name())
     } else if let Some(backend) = root.or(ingress.object.spec.default_backend.as_ref()) {

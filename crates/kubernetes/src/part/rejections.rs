@@ -1,7 +1,7 @@
 //! Records the entries that the gateway has refused.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     hash::{BuildHasher, RandomState},
 };
 
@@ -11,7 +11,10 @@ use gogate_config::{
 };
 
 use super::{active::ActiveDocument, output::Part};
-use crate::resources::object::{Object, Owner};
+use crate::resources::{
+    ObjectId,
+    object::{Object, Owner},
+};
 
 /// The entries that the gateway has refused, with the reasons.
 ///
@@ -28,6 +31,8 @@ pub struct Rejections {
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
+    /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
+    forbidden_objects: BTreeSet<ObjectId>,
     /// The gateway that has refused the entries.
     pub(crate) active: ActiveDocument,
     /// A random number that changes with every change of the rejections. It is 0 before the first rejection.
@@ -193,6 +198,16 @@ impl Rejections {
         if names != self.deferred_secrets {
             (self.deferred_secrets, self.revision) = (names, new_revision());
         }
+    }
+
+    pub(crate) fn set_forbidden_objects(&mut self, ids: BTreeSet<ObjectId>) {
+        if ids != self.forbidden_objects {
+            (self.forbidden_objects, self.revision) = (ids, new_revision());
+        }
+    }
+
+    pub(crate) fn is_forbidden(&self, id: &ObjectId) -> bool {
+        self.forbidden_objects.contains(id)
     }
 
     pub(super) fn is_deferred(&self, secret: &str) -> bool {

@@ -61,14 +61,17 @@ impl<'a> PartBuilder<'a> {
         }
     }
 
-    /// Stores the certificate chain and the private key of a TLS Secret together. If the Secret is invalid or cannot be stored, the
-    /// pair that the gateway already has from it stays in use.
+    /// Stores the certificate chain and the private key of a TLS Secret together. If the Secret is invalid, or cannot be read or
+    /// stored, the pair that the gateway already has from it stays in use.
     pub fn add_key_pair(&mut self, name: &QualifiedName) -> Result<KeyPair<Credential>, String> {
-        let Object { id, spec, .. } = self.contents(&ObjectId { kind: Kind::Secret, name: name.clone() })?;
+        let id = &ObjectId { kind: Kind::Secret, name: name.clone() };
+        let ignored_update = match self.contents(id) {
+            Ok(secret) => secret.spec.ignored_update.as_ref(),
+            Err(_) if self.rejections.is_forbidden(id) => None,
+            Err(problem) => return Err(problem),
+        };
         let (reference, problem) = match self.add_current_key_pair(id) {
-            Ok(reference) => {
-                (reference, spec.ignored_update.as_ref().map(|problem| format!("{id}: {problem}")))
-            }
+            Ok(reference) => (reference, ignored_update.map(|problem| format!("{id}: {problem}"))),
             Err(problem) => {
                 let previous = self.rejections.active.key_pair_of(name);
                 let Some(previous) = previous.filter(|stored| self.rejections.check_entry(stored).is_ok())

@@ -176,3 +176,33 @@ fn acme_challenges_are_exempt_from_redirects_and_authentication() {
     assert_eq!(cluster.targets([url]), ["new"]);
     assert!(cluster.policy(url, "https_only").is_null() && cluster.policy(url, "forward_auth").is_null());
 }
+
+#[test]
+fn another_spelling_of_a_path_does_not_take_it_from_an_older_namespace() {
+    let regex: &[_] = &[("use-regex", "true")];
+    for (older, newer, annotations) in [
+        ("ImplementationSpecific shop.test/api", "Prefix shop.test/api", &[][..]),
+        ("ImplementationSpecific shop.test/(.*)", "ImplementationSpecific shop.test/?(.*)", regex),
+    ] {
+        let mut cluster = cluster();
+        cluster.ingress("shop/a", &format!("{older} old"), annotations);
+        cluster.ingress("rival/a", &format!("{newer} new"), annotations);
+        assert_eq!(cluster.targets(["shop.test/api", "shop.test/api/x"]), ["old", "old"], "{newer}");
+        cluster.assert_warning("rival/a", "Differs", "shop/a");
+    }
+}
+
+#[test]
+fn the_requests_of_an_oversized_protected_ingress_do_not_reach_a_wildcard_of_its_namespace() {
+    let aliases = (0..64).map(|n| format!("alias{n}.test")).collect::<Vec<_>>().join(",");
+    let annotations = [("whitelist-source-range", "10.0.0.0/8"), ("server-alias", &aliases)];
+    let mut admin = manifest("Prefix admin.shop.test/ old", &annotations);
+    let paths = &mut admin["spec"]["rules"][0]["http"]["paths"];
+    *paths = vec![paths[0].clone(); 320].into();
+    for (wildcard, target) in [("shop/all", "503"), ("rival/all", "old")] {
+        let mut cluster = cluster();
+        cluster.ingress(wildcard, "Prefix *.shop.test/ old", &[]);
+        cluster.add(Kind::Ingress, "shop/admin", &admin.to_string());
+        assert_eq!(cluster.targets(["*.shop.test/"]), [target]);
+    }
+}

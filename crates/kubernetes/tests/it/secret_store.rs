@@ -151,3 +151,50 @@ fn a_restart_keeps_the_last_valid_certificate_of_an_invalid_secret() {
         assert_eq!((&state.parts[0], state.secrets.len()), (state.parts.last().unwrap(), 1));
     });
 }
+
+#[test]
+fn a_restart_without_the_permission_for_secrets_keeps_the_certificates() {
+    let servers = servers_with_sites(1);
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| state.forbidden.insert("secrets"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, 0, "may not read it; the previous certificate is served"));
+    servers.update(|state| {
+        assert!(certificate_of(&state.parts[0], 0).is_string());
+        assert_eq!((&state.parts[0], state.secrets.len()), (state.parts.last().unwrap(), 1));
+    });
+}
+
+#[test]
+fn a_changed_password_in_a_full_store_takes_the_space_of_its_previous_value() {
+    let servers = servers_with_sites(2);
+    let set_password = |state: &mut MockState, hash: &str| {
+        let secret = &mut state.objects.get_mut("secrets").unwrap()[0];
+        secret["stringData"] = json!({ "auth": format!("ada:{{SHA}}{hash}") });
+    };
+    servers.update(|state| {
+        state.secret_limit = Some((2, 409, "secret-store-full"));
+        let ingress = &mut state.objects.get_mut("ingresses").unwrap()[0];
+        ingress["spec"]["tls"] = Value::Null;
+        ingress["metadata"]["annotations"] = json!({
+            "nginx.ingress.kubernetes.io/auth-type": "basic",
+            "nginx.ingress.kubernetes.io/auth-secret": "n0",
+        });
+        set_password(state, "W6ph5Mm5Pz8GgiULbPgzG37mj9g=");
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    let before = servers.update(|state| {
+        set_password(state, "qUqP5cyxm6YcTAhz05Hph5gvu9M=");
+        state.secrets.clone()
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        let is_active = |name: &String| state.parts.last().unwrap().to_string().contains(name);
+        state.secrets.difference(&before).any(is_active)
+    });
+    servers.update(|state| assert!(state.parts.iter().all(|part| certificate_of(part, 1).is_string())));
+}
