@@ -46,6 +46,13 @@ impl<'a> NginxTranslator<'a> {
             }
             ttl
         });
+        let rules = scope.directives_named("proxy_cache_valid");
+        let for_missing = rules.iter().find(|rule| rule.has_argument("404") && !applies_to_200(rule));
+        if let Some(rule) = for_missing.filter(|_| ttl.is_some()) {
+            self.output.add_note(
+                rule.note("`cache.ttl` also applies to 404: let the service send `Cache-Control` with it"),
+            );
+        }
         let stale_time = |conditions: &str| {
             let rule = scope.last_directive_named("proxy_cache_use_stale")?;
             let applies = rule.arguments.iter().any(|condition| list_contains(conditions, condition));

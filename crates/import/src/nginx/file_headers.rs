@@ -6,6 +6,7 @@ use super::{NginxTranslator, scope::Scope};
 use crate::{
     policies::{HeaderChanges, Policy},
     syntax::Directive,
+    values::list_contains,
 };
 
 /// A `types` block with this many lines is nginx's own table, for which gogate's table stands.
@@ -47,6 +48,14 @@ impl<'a> NginxTranslator<'a> {
         let default = scope.last_directive_named("default_type");
         if let Some(default) = default.filter(|own| own.argument(0) != "application/octet-stream") {
             self.output.add_note(default.note("files of unknown types are application/octet-stream; set `Content-Type` with `response_headers`"));
+        }
+        let charset = scope.last_directive_named("charset");
+        if let Some(charset) =
+            charset.filter(|own| !list_contains("utf-8 utf8 off", &own.argument(0).to_ascii_lowercase()))
+        {
+            self.output.add_note(
+                charset.note("text files are declared as UTF-8: name the encoding in `files.media_types`"),
+            );
         }
         let level = scope
             .blocks

@@ -6,6 +6,7 @@
 
 mod alternatives;
 pub(super) mod compose;
+mod compose_services;
 mod health_check;
 mod middlewares;
 mod patterns;

@@ -247,6 +247,9 @@ fn differences_in_headers_and_limits_are_reported() {
     for (directives, expected) in [
         ("", "headers with underscores"),
         ("underscores_in_headers on;", "!headers with underscores"),
+        ("location /a { root /srv; charset windows-1251; }", "declared as UTF-8"),
+        ("location /a { root /srv; charset UTF-8; }", "!declared as UTF-8"),
+        ("proxy_cache z; proxy_cache_valid 200 1d; proxy_cache_valid 404 1s;", "proxy_cache_valid 404 1s ("),
         ("location /a { root /srv; etag off; }", "etag off (files get an `ETag`"),
         ("add_header X-Cache $upstream_cache_status;", "in `Cache-Status`"),
         ("location /a { root /srv; try_files $uri$suffix $uri =404; }", "does not look for $uri$suffix"),

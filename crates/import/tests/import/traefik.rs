@@ -216,3 +216,38 @@ fn a_header_edit_before_a_login_does_not_undo_the_identity_that_the_login_sets()
         );
     }
 }
+
+const BASE_COMPOSE_FILE: &str = "services:
+  proxy: { image: traefik, command: ['--providers.docker.exposedbydefault=false', '--entrypoints.web.address=:80'] }
+  shop: { image: shop, expose: [3000], labels: ['traefik.enable=true', 'traefik.http.routers.shop.rule=Host(`a`)'] }
+  blog: { image: blog, expose: [4000], labels: ['traefik.enable=true', 'traefik.http.routers.blog.rule=Host(`b`)'] }";
+
+#[test]
+fn override_files_are_merged_as_compose_does() {
+    let overrides = "services:
+  proxy: { command: ['--providers.docker.exposedbydefault=false', '--entrypoints.web.address=:81'] }
+  blog: { labels: { traefik.enable: false } }
+  shop:
+    labels:
+      traefik.http.routers.shop.middlewares: office
+      traefik.http.middlewares.office.ipallowlist.sourcerange: 10.0.0.0/8";
+    for name in ["production.yml", "overrides/production.yml"] {
+        let sources = [source("compose.yml", BASE_COMPOSE_FILE), source(name, overrides)];
+        let document = translate(Format::Compose, &sources, &|_, _| Ok(Vec::new())).unwrap();
+        for expected in ["10.0.0.0/8", "shop:3000", ":81"] {
+            assert!(document.contains(expected), "{expected}\n{document}");
+        }
+        assert!(!document.contains("blog:4000") && !document.contains(":80"), "{document}");
+    }
+}
+
+#[test]
+fn an_override_file_that_compose_reads_by_default_is_named_unless_it_was_passed() {
+    let base = source("compose.yml", BASE_COMPOSE_FILE);
+    let overrides = source("compose.override.yml", "services: { blog: { labels: [traefik.enable=false] } }");
+    let files = |_: &str, name: &str| Ok(Vec::from_iter((name == overrides.name).then(|| overrides.clone())));
+    for (sources, is_named) in [(vec![base.clone()], true), (vec![base, overrides.clone()], false)] {
+        let document = translate(Format::Compose, &sources, &files).unwrap();
+        assert_eq!(document.contains("also reads this file"), is_named, "{document}");
+    }
+}
