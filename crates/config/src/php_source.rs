@@ -26,18 +26,45 @@ struct PathMatcher<'a> {
     regex: OnceCell<Option<Regex>>,
 }
 
-/// Returns a warning for each route without `php` whose root is, or contains, the root of a route with `php`.
-pub(crate) fn find_exposed_sources(document: &Document) -> Vec<Problem> {
-    let mut php_routes: HashMap<&Path, &Route> = HashMap::new();
-    for route in &document.routes {
-        if let Some((root, true)) = root_and_php(route) {
-            php_routes.extend(root.ancestors().map(|directory| (directory, route)));
+/// The directories from which scripts run, with a description of what runs them.
+struct ScriptDirectories<'a> {
+    own: HashMap<&'a Path, String>,
+    /// The same directories and their ancestors.
+    containing: HashMap<&'a Path, &'a Path>,
+}
+
+impl<'a> ScriptDirectories<'a> {
+    fn new(document: &'a Document) -> Self {
+        let of_services = document.services.iter().filter_map(|(name, service)| {
+            let script = service.fastcgi.as_ref()?.script.as_deref()?;
+            Some((Path::new(script).parent()?, format!("service `{name}`")))
+        });
+        let of_routes = document.routes.iter().filter_map(|route| {
+            let (root, true) = root_and_php(route)? else { return None };
+            Some((root, format!("route `{}`", route.name)))
+        });
+        let (mut own, mut containing) = (HashMap::new(), HashMap::new());
+        for (directory, runner) in of_services.chain(of_routes) {
+            containing.extend(directory.ancestors().map(|ancestor| (ancestor, directory)));
+            own.insert(directory, runner);
         }
+        Self { own, containing }
     }
+
+    /// Returns what runs the scripts in, above or below `root`.
+    fn runner(&self, root: &Path) -> Option<&String> {
+        let below = self.containing.get(root).and_then(|directory| self.own.get(directory));
+        below.or_else(|| root.ancestors().find_map(|directory| self.own.get(directory)))
+    }
+}
+
+/// Returns a warning for each route without `php` whose root overlaps a directory from which scripts run.
+pub(crate) fn find_exposed_sources(document: &Document) -> Vec<Problem> {
+    let directories = ScriptDirectories::new(document);
     let shields = OnceCell::new();
     let warning = |(position, route): (usize, &Route)| {
         let (root, false) = root_and_php(route)? else { return None };
-        let php_route = php_routes.get(root)?;
+        let runner = directories.runner(root)?;
         let script = script_path(&route.matches)?;
         let shields = shields.get_or_init(|| shields_by_host(document));
         let hosts = [&route.matches.host, &HostPattern::Any];
@@ -46,8 +73,8 @@ pub(crate) fn find_exposed_sources(document: &Document) -> Vec<Problem> {
             return None;
         }
         let problem = format!(
-            "route `{}` has no `php`, so it returns the source code of the scripts that route `{}` runs",
-            route.name, php_route.name
+            "route `{}` has no `php`, so it returns the source code of the scripts that {runner} runs",
+            route.name
         );
         let suggestion =
             r"add `php`, or exclude the scripts in `match`: not: [{ path_regex: '(?i).*\.ph(p|t|ar).*' }]";
@@ -73,7 +100,9 @@ fn script_path(matches: &Match) -> Option<String> {
         PathPattern::Exact(path) => path.clone(),
         PathPattern::Prefix(prefix) => format!("{}/index.php", prefix.trim_end_matches('/')),
         PathPattern::Regex(regex) => {
-            let regex = regex.trim_start_matches("(?i)").trim_start_matches('^');
+            // The first alternative of a group stands for all of them.
+            let regex =
+                regex.trim_start_matches("(?i)").trim_start_matches('^').replace("(?:", "").replace('(', "");
             let literal = regex.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c)).next()?;
             format!("{}/index.php", literal.trim_end_matches('/'))
         }

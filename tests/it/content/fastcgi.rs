@@ -378,6 +378,9 @@ fn a_route_that_would_return_php_source_causes_a_warning() {
     for (route, is_exposed) in [
         ("files: { root: /srv/blog/ }", true),
         ("files: { root: /srv }", true),
+        ("files: { root: /srv/blog/wp-content }", true),
+        ("files: { root: /srv/shop, fallback_service: shop }", true),
+        ("match: { path_regex: '/(assets|uploads)/.*' }, files: { root: /srv/blog }", true),
         ("files: { root: /srv/blog, fallback_service: app }", true),
         ("match: { path_regex: '/uploads/.*' }, files: { root: /srv/blog }", true),
         (&shield("other"), true),
@@ -389,7 +392,7 @@ fn a_route_that_would_return_php_source_causes_a_warning() {
         (r"match: { not: [{ path_regex: '(?i).*\.ph(p|t|ar).*' }] }, files: { root: /srv/blog }", false),
     ] {
         let document = format!(
-            "services: {{ app: {{ protocol: fastcgi }} }}
+            "services: {{ app: {{ protocol: fastcgi }}, shop: {{ protocol: fastcgi, fastcgi: {{ script: /srv/shop/index.php }} }} }}
 routes: [{{ name: blog, match: {{ host: blog.test }}, files: {{ root: /srv/blog, php: app }} }}, {{ name: static, {route} }}]"
         );
         let (_, warnings) = check::document_and_warnings(&document).unwrap();

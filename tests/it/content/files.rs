@@ -295,3 +295,15 @@ fn encoded_punctuation_bypasses_no_guard_in_front_of_other_actions() {
     let statuses = ["/@team/a", "/%40team/a", "/%40other", "/a%40b"].map(|path| fetch(web, path, &[]).status);
     assert_eq!(statuses, [403, 400, 200, 201]);
 }
+
+#[test]
+fn a_precompressed_file_that_is_much_older_than_its_original_is_ignored() {
+    let cluster = TestCluster::start(1);
+    let root = cluster.dir.path().join("www");
+    write_files(&root, &[("a.js", "new"), ("a.js.gz", "copy"), ("b.js", "new"), ("b.js.gz", "copy")]);
+    fs::File::open(root.join("a.js.gz")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    cluster.apply(0, &document(&json!({ "root": root })));
+    for (path, content) in [("/a.js", "new"), ("/b.js", "copy")] {
+        assert_eq!(fetch(cluster.web(0), path, &[("accept-encoding", "gzip")]).text(), content);
+    }
+}

@@ -7,6 +7,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use gogate_config::document::{Files, is_servable_path};
@@ -24,6 +25,9 @@ use super::{
     tree::{FileTree, TreeEntry, TreeFile, join},
 };
 use crate::{policy::accept_encoding_quality, upstream::fastcgi::variables::Script};
+
+/// How much older than its original a precompressed file may be. Copying a directory can reorder the times of its files.
+const PRECOMPRESSED_AGE_MARGIN: Duration = Duration::from_secs(3600);
 
 /// A compiled `files` action.
 #[derive(Debug)]
@@ -222,10 +226,15 @@ impl FileRoute {
         let (media_type, version) =
             (media_type::for_path(path, &self.settings.media_types), file.other_version);
         let load = |file, coding| Representation::load(file, media_type.clone(), coding, loader);
+        let modified = |file: &TreeFile| {
+            file.file.metadata().and_then(|metadata| metadata.modified()).ok().filter(|_| file.hash.is_none())
+        };
+        let outdated_before = modified(&file).and_then(|time| time.checked_sub(PRECOMPRESSED_AGE_MARGIN));
         let mut representations = vec![load(file, None)?];
         for (coding, extension) in PRECOMPRESSED {
             if let Some(TreeEntry::File(variant)) = tree.open(&[path, extension.as_bytes()].concat())?
                 && variant.other_version == version
+                && modified(&variant).zip(outdated_before).is_none_or(|(time, limit)| time >= limit)
             {
                 representations.push(load(variant, Some(coding))?);
             }

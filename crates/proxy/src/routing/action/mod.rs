@@ -41,6 +41,8 @@ use crate::{
 #[derive(Debug)]
 pub struct CompiledRoute {
     pub name: Arc<str>,
+    /// The name in the document, which the copies of a route for its listed hosts share.
+    pub(crate) written_name: Arc<str>,
     pub(crate) action: Action,
     pub(crate) mirrors: Box<[Mirror]>,
     /// The index into the per-route metrics under which a request is counted until a service has been
@@ -226,7 +228,8 @@ impl RouteCompiler<'_> {
                 Mirror { round_robin, upstream, credentials: mirror.credentials }
             });
         CompiledRoute {
-            name: if *name == route.name { name } else { route.name.as_str().into() },
+            name: if *name == route.name { Arc::clone(&name) } else { route.name.as_str().into() },
+            written_name: name,
             action,
             mirrors: mirrors.collect(),
             counted: self.allocated[0],

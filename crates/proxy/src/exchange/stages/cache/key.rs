@@ -31,7 +31,7 @@ pub(super) fn cache_key(exchange: &Exchange<'_>, policy: &CachePolicy, upstream:
     CacheKey {
         url,
         partition: Partition {
-            route: Arc::clone(&request.route.name),
+            route: Arc::clone(&request.route.written_name),
             service: Arc::clone(&upstream.plan.name),
             policies: policy.fingerprint ^ context.share_edits.as_ref().map_or(0, |edits| edits.fingerprint),
             is_https: is_https(exchange),
