@@ -1,13 +1,14 @@
 //! `gogate secret`: manages the secrets that the cluster stores for `${secret:NAME}`.
 
 use std::{
+    collections::{BTreeSet, HashMap},
     io::{self, IsTerminal},
     path::PathBuf,
     time::Duration,
 };
 
 use clap::Subcommand;
-use gogate_api::{self as api, internal as operations};
+use gogate_api::{self as api, Certificate, internal as operations};
 use serde_json::json;
 
 use super::{
@@ -69,12 +70,23 @@ impl Secret {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::Set { name, file, part, watch } => {
+                let value = read_value(file)?;
+                let value_has_certificate = value.contains("-----BEGIN CERTIFICATE-----");
                 let call = Request::new(operations::secrets::SET, [&name])
                     .optional("part", part)
                     .optional("watch", watch.map(|time| format!("{}ms", time.as_millis())))
-                    .with_body(read_value(file)?);
+                    .with_body(value);
+                let before = if value_has_certificate { list_certificates(client).await } else { Vec::new() };
                 let (secret, json) = fetch(&client.with_timeout(SET_TIMEOUT), &call).await?;
                 show(output, &json, || table(vec![secret.clone()]))?;
+                if !before.is_empty() {
+                    for problem in new_certificate_problems(&before, &list_certificates(client).await) {
+                        eprintln!(
+                            "warning: {}; `gogate secret undo {name}` restores the previous value",
+                            printable(&problem)
+                        );
+                    }
+                }
                 let Some(watch) = watch else { return Ok(()) };
                 follow_secret_watch(client, &secret, watch).await
             }
@@ -103,6 +115,34 @@ impl Secret {
             }
         }
     }
+}
+
+/// Returns an empty list after a failure, because the list is needed only for warnings.
+async fn list_certificates(client: &Client) -> Vec<Certificate> {
+    let listed = fetch(client, &Request::new(operations::certificates::LIST, [])).await;
+    listed.map(|(certificates, _)| certificates).unwrap_or_default()
+}
+
+/// Describes the problems that a certificate did not have `before`, and the names that it no longer covers.
+fn new_certificate_problems(before: &[Certificate], after: &[Certificate]) -> BTreeSet<String> {
+    let before: HashMap<_, _> = before.iter().map(|old| (&old.name, old)).collect();
+    let mut problems = BTreeSet::new();
+    for (old, new) in after.iter().filter_map(|new| Some((*before.get(&new.name)?, new))) {
+        let is_covered = |domain: &&String| {
+            let wildcard = domain.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+            new.domains.iter().any(|own| own == *domain || Some(own) == wildcard.as_ref())
+        };
+        let lost = old
+            .domains
+            .iter()
+            .filter(|domain| !is_covered(domain))
+            .map(|domain| format!("it no longer covers {domain}"));
+        let is_new =
+            |problem: &String| !problem.is_empty() && old.nodes.values().all(|node| node.problem != *problem);
+        let reported = new.nodes.values().map(|node| node.problem.clone()).filter(is_new);
+        problems.extend(lost.chain(reported).map(|problem| format!("certificate `{}`: {problem}", new.name)));
+    }
+    problems
 }
 
 fn read_value(file: Option<PathBuf>) -> Result<String, CliError> {

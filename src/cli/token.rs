@@ -240,12 +240,21 @@ fn append_entry(file: &Path, entry: &str) -> Result<(), CliError> {
     if !text.ends_with('\n') {
         text.push('\n');
     }
-    text.push_str(&format!("  {entry}\n"));
+    // Some programs write the list without indentation.
+    let indentation = text.lines().find_map(|line| {
+        line.split_once("- ").map(|(before, _)| before).filter(|before| before.trim().is_empty())
+    });
+    text = format!("{text}{}{entry}\n", indentation.unwrap_or("  "));
     if let Err(problems) = tokens::parse(&text) {
         let first = problems.first().map(ToString::to_string).unwrap_or_default();
         return Err(failed(format!(
             "nothing was written, because the new entry would make it invalid: {first}"
         )));
     }
-    atomic_file::replace(file, text.as_bytes()).map_err(|error| failed(error.to_string()))
+    let written = if file.exists() {
+        replace_tokens_file(file, &text)
+    } else {
+        atomic_file::replace(file, text.as_bytes())
+    };
+    written.map_err(|error| failed(error.to_string()))
 }

@@ -10,6 +10,7 @@ mod instance_waits;
 mod proxy_command;
 mod resources;
 mod shell;
+mod tokens_file;
 
 use std::{
     io::{BufRead, BufReader},

@@ -12,10 +12,10 @@ use super::{
     problem::{FileKey, Problem, Report},
     redact,
     references::resolve::{Resolver, SecretLookup},
-    release_links,
+    release_links, served_credentials,
     short_forms::Expansion,
     table::Table,
-    yaml,
+    tls_bypasses, yaml,
 };
 
 /// A minimal working gateway document, which the error for an empty document shows as an example.
@@ -52,11 +52,16 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
         read_expanded(&expansion, Report::default(), &mut Resolver::offline(), None)
             .map_err(|problems| expansion.locate(problems))?;
     warnings.extend(php_source::find_exposed_sources(&document));
+    warnings.extend(tls_bypasses::find_routes_without_client_certificates(&document));
+    warnings.extend(tls_bypasses::find_redirect_to_unused_port(&document));
     warnings.extend(release_links::find_unresolved_links(&document));
     warnings.extend(model_policies::find_ineffective_policies(&document));
     warnings.extend(model_policies::find_default_timeouts(&document));
+    warnings.extend(ineffective::find_limits_without_claims(&document));
     warnings.extend(ineffective::find_late_cache_controls(&document));
-    Ok((document, expansion.locate(warnings)))
+    let mut warnings = expansion.locate(warnings);
+    warnings.extend(served_credentials::find_served_credentials(&document, || files(text)));
+    Ok((document, warnings))
 }
 
 /// Returns a warning for each policy and budget of `text` that nothing uses. A document without routes is exempt, because the routes

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use http::header;
 
 use crate::{
-    document::{Document, PolicyKind},
+    document::{BudgetKey, Document, PolicyKind},
     given::child,
     problem::Problem,
     yaml::{Node, Value},
@@ -70,10 +70,54 @@ pub(crate) fn find_late_cache_controls(document: &Document) -> impl Iterator<Ite
     })
 }
 
+/// Finds the routes whose rate limit has a claim as its key, although no policy of the route provides claims.
+pub(crate) fn find_limits_without_claims(document: &Document) -> impl Iterator<Item = Problem> {
+    let is_claim = |key: &BudgetKey| matches!(key, BudgetKey::Claim(_));
+    let has_any = document.budgets.values().any(|budget| is_claim(&budget.key));
+    document.routes.iter().enumerate().take_while(move |_| has_any).filter_map(move |(index, route)| {
+        let listeners = document.listeners.iter().filter(|(name, own)| own.is_http() && route.is_on(name));
+        let names: Vec<_> = listeners.flat_map(|(_, own)| route.policies_with(&own.policies)).collect();
+        // A policy that containers or other parts declare may provide claims.
+        let policies = names.iter().map(|name| document.policies.get(*name)).collect::<Option<Vec<_>>>()?;
+        let mut kinds = policies.iter().flat_map(|policy| &policy.kinds);
+        let mut ways = kinds.clone().flat_map(|kind| kind.ways("", &document.policies));
+        let is_by_claim = |kind: &PolicyKind| {
+            matches!(kind, PolicyKind::RateLimit(name) if document.budgets.get(name).is_some_and(|budget| is_claim(&budget.key)))
+        };
+        (kinds.any(is_by_claim) && !ways.any(|(_, way)| matches!(way, PolicyKind::Jwt(_) | PolicyKind::Oidc(_)))).then(|| {
+            let problem = "a rate limit has a claim as its key, but no policy provides claims, so it limits each client address";
+            let remedy = "add a `jwt` or `oidc` policy, or write key: client_ip";
+            Problem { path: format!("routes[{index}]"), ..Problem::general(problem, Some(remedy.into())) }
+        })
+    })
+}
+
 fn forbids_storing(kind: &PolicyKind) -> bool {
     let PolicyKind::ResponseHeaders(edit) = kind else { return false };
     let values = edit.set.iter().chain(&edit.add).filter(|(name, _)| name == header::CACHE_CONTROL);
     values
         .filter_map(|(_, value)| value.to_str().ok())
         .any(|text| ["private", "no-store"].iter().any(|word| text.to_ascii_lowercase().contains(word)))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_limit_by_claim_causes_a_warning_unless_a_policy_provides_claims() {
+        for (policies, expected) in [("fair", 1), ("login, fair", 0), ("login", 0)] {
+            let text = format!(
+                "listeners: {{ web: {{ address: '0.0.0.0:80' }} }}
+policies:
+  fair: {{ rate_limit: {{ rate: 5, key: 'claim:sub' }} }}
+  login: {{ jwt: {{ algorithms: [HS256], secret_file: /secret }} }}
+routes: [{{ name: api, service: '127.0.0.1:9000', policies: [{policies}] }}]"
+            );
+            let (_, warnings) = crate::check::document_and_warnings(&text).unwrap();
+            assert_eq!(
+                warnings.iter().filter(|own| own.problem.contains("provides claims")).count(),
+                expected,
+                "{policies}"
+            );
+        }
+    }
 }

@@ -8,12 +8,20 @@ use crate::{
 };
 
 /// Returns the problem of a policy on such a route, and its remedy.
-fn problem_of(kind: &PolicyKind) -> Option<(&'static str, &'static str)> {
+fn problem_of(kind: &PolicyKind, has_user: bool) -> Option<(&'static str, &'static str)> {
     match kind {
         PolicyKind::Cache(_) => Some((
             "caches nothing, because each response of a model is new",
             "remove the policy from this route",
         )),
+        PolicyKind::ForwardAuth(_) | PolicyKind::ExtAuthz(_)
+            if !has_user && kind.service_user_header().is_none() =>
+        {
+            Some((
+                "names no user, so all of its users can read each other's stored responses",
+                "list a header such as X-User in `response_headers` or `identity_headers`",
+            ))
+        }
         PolicyKind::RequestHeaders(edit) => edit.set.iter().chain(&edit.add).find_map(|(name, _)| {
             if name == header::HOST {
                 return Some((
@@ -34,8 +42,15 @@ pub(crate) fn find_ineffective_policies(document: &Document) -> impl Iterator<It
     let routes =
         document.routes.iter().enumerate().filter(|(_, route)| matches!(route.action, Action::Models(_)));
     routes.flat_map(move |(index, route)| {
+        let mut kinds =
+            route.policies.iter().filter_map(|name| document.policies.get(name)).flat_map(|own| &own.kinds);
+        let has_user = kinds.any(|kind| match kind {
+            PolicyKind::ForwardAuth(_) | PolicyKind::ExtAuthz(_) => kind.service_user_header().is_some(),
+            _ => kind.effects().identifies_caller,
+        });
         route.policies.iter().filter_map(move |name| {
-            let (problem, remedy) = document.policies.get(name)?.kinds.iter().find_map(problem_of)?;
+            let (problem, remedy) =
+                document.policies.get(name)?.kinds.iter().find_map(|kind| problem_of(kind, has_user))?;
             let problem = format!("on the route `{}`, the policy `{name}` {problem}", route.name);
             Some(Problem {
                 path: format!("routes[{index}].policies"),

@@ -142,3 +142,23 @@ fn expired_issuer_and_not_yet_valid_certificate_cause_warnings() {
         assert!(warning.contains(expected), "{warning}");
     }
 }
+
+#[test]
+fn setting_a_secret_warns_about_an_unusable_renewal() {
+    let cluster = TestCluster::start(1);
+    let set = |host: &str, year| {
+        let mut params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
+        params.not_after = rcgen::date_time_ymd(year, 1, 1);
+        let (key, file) = (rcgen::KeyPair::generate().unwrap(), cluster.dir.path().join("pair.pem"));
+        std::fs::write(&file, params.self_signed(&key).unwrap().pem() + &key.serialize_pem()).unwrap();
+        let (code, _, errors) =
+            cluster.cli(None, &["secret", "set", "tls", "--file", file.to_str().unwrap()]);
+        assert_eq!(code, Some(0), "{errors}");
+        errors
+    };
+    set("shop.example", 2090);
+    cluster.apply(0, "certificates: { shop: { cert: '${secret:tls}', key: '${secret:tls}' } }");
+    assert_eq!(set("shop.example", 2091), "");
+    assert!(set("blog.example", 2091).contains("certificate `shop`: it no longer covers shop.example"));
+    assert!(set("blog.example", 2020).contains("has expired"));
+}

@@ -193,6 +193,10 @@ pub fn parse_api_key_lines(text: &str) -> impl Iterator<Item = Result<(String, [
         if check_name(name).is_err() {
             return refuse("this cannot be a name", "names have letters, digits, `-`, `_` and `.`");
         }
+        // The comment is not skipped, because it may be a word such as `revoked`.
+        if hash.contains('#') {
+            return refuse("a comment follows the hash", "put the comment on a line of its own");
+        }
         let Some(hash) = sha256_hash(hash.trim()) else {
             return refuse("this is not a SHA-256 hash", HOW_TO_HASH_A_KEY);
         };

@@ -384,6 +384,23 @@ impl PolicyKind {
         own.into_iter().chain(kinds)
     }
 
+    /// Returns the identity header of a `forward_auth` or `ext_authz` policy that most likely names the user. Such services also send
+    /// groups, which several users share, and tokens, which change.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn service_user_header(&self) -> Option<&HeaderName> {
+        const PREFERRED_ENDINGS: [&str; 7] =
+            ["uid", "user-id", "sub", "subject", "user", "username", "email"];
+        const UNSUITABLE_WORDS: [&str; 5] = ["token", "jwt", "group", "role", "scope"];
+        let is_suitable =
+            |name: &&HeaderName| !UNSUITABLE_WORDS.iter().any(|word| name.as_str().contains(word));
+        let rank = |name: &&HeaderName| {
+            PREFERRED_ENDINGS.iter().take_while(|ending| !name.as_str().ends_with(**ending)).count()
+        };
+        let is_service = matches!(self, Self::ForwardAuth(_) | Self::ExtAuthz(_));
+        self.identity_headers().into_iter().filter(|name| is_service && is_suitable(name)).min_by_key(rank)
+    }
+
     /// Returns the headers that pass the client's identity to a service, except authorization and cookie
     /// headers, which clients may send themselves.
     #[must_use]

@@ -62,12 +62,16 @@ enum TokenSource {
 type PresentedToken<'a> = (Cow<'a, [u8]>, TokenSource);
 
 impl Jwt {
-    pub(crate) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
-        Ok(Jwt {
-            keys: VerificationKeySource::new(name, policy)?,
-            policy: policy.clone(),
-            withheld_claims: WithheldClaimLog::new(name),
-        })
+    /// Creates the verifier. It continues with the fetched keys of the policy's `previous` version if their source is the same, so
+    /// that an edit does not depend on the issuer being available.
+    pub(crate) fn new(name: &str, policy: &document::Jwt, previous: Option<&Jwt>) -> Result<Jwt, String> {
+        let previous = previous
+            .filter(|own| own.policy.keys == policy.keys && own.policy.algorithms == policy.algorithms);
+        let keys = match previous.map(|own| &own.keys) {
+            Some(VerificationKeySource::Fetched(jwks)) => VerificationKeySource::Fetched(Arc::clone(jwks)),
+            _ => VerificationKeySource::new(name, policy)?,
+        };
+        Ok(Jwt { keys, policy: policy.clone(), withheld_claims: WithheldClaimLog::new(name) })
     }
 
     pub(crate) fn resource_metadata(&self) -> Option<&ResourceMetadata> {

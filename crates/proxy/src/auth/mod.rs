@@ -1,5 +1,6 @@
 //! Verifies credentials: JWTs, OpenID Connect sessions and passwords. `policy` decides which of them a route requires.
 
+mod claim_values;
 pub(crate) mod credential;
 mod credential_cache;
 pub(crate) mod jwt;

@@ -236,6 +236,9 @@ impl RouteBuilder<'_, '_> {
         let ways = kind.ways(policy, &self.compiler.document.policies);
         let mut places = ways.flat_map(|(_, method)| method.credential_places());
         self.policies.reads_authorization |= places.any(|place| place.field() == Some(header::AUTHORIZATION));
+        let mut ways = kind.ways(policy, &self.compiler.document.policies);
+        let user_header = ways.find_map(|(_, method)| method.service_user_header().cloned());
+        self.policies.service_user_header = self.policies.service_user_header.take().or(user_header);
         match self.compiler.build_authenticator(policy, kind) {
             Some(authenticator) => self.policies.authenticators.push(authenticator),
             None => self.is_unavailable = true,

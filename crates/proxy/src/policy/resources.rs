@@ -115,7 +115,7 @@ impl PolicyResources {
                             .map(|policy| Some(Resource::Oidc(Arc::new(policy))))
                     }
                     (_, Some(resource)) => Ok(Some(resource.clone())),
-                    (_, None) => Resource::new(name, kind),
+                    (_, None) => Resource::new(name, kind, previous.credential_verifier_for(name, kind)),
                 };
                 let resource = resource.map_err(|reason| PolicyLoadError {
                     policy: name.clone(),
@@ -194,9 +194,17 @@ impl Resource {
         self.refreshable()?.total_file_size()
     }
 
-    fn new(name: &str, kind: &PolicyKind) -> Result<Option<Self>, String> {
+    fn new(
+        name: &str,
+        kind: &PolicyKind,
+        previous: Option<&CredentialVerifier>,
+    ) -> Result<Option<Self>, String> {
         Ok(Some(Self::CredentialVerifier(match kind {
-            PolicyKind::Jwt(policy) => CredentialVerifier::Jwt(Arc::new(Jwt::new(name, policy)?)),
+            PolicyKind::Jwt(policy) => {
+                let previous =
+                    if let Some(CredentialVerifier::Jwt(jwt)) = previous { Some(&**jwt) } else { None };
+                CredentialVerifier::Jwt(Arc::new(Jwt::new(name, policy, previous)?))
+            }
             PolicyKind::ApiKey(policy) => CredentialVerifier::ApiKey(Arc::new(ApiKey::new(policy)?)),
             PolicyKind::BasicAuth(policy) => CredentialVerifier::Basic(Arc::new(BasicAuth::new(policy)?)),
             PolicyKind::ErrorPages(policy) => {
@@ -220,6 +228,23 @@ impl Resource {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_edited_jwt_policy_keeps_its_fetched_keys_unless_their_source_changes() {
+        let compile = |url: &str, audience: &str, previous: &PolicyResources| {
+            let jwt =
+                format!("jwks_url: 'http://127.0.0.1:9/{url}', algorithms: [RS256], audience: {audience}");
+            let document =
+                gogate_config::check::document(&format!("policies: {{ p: {{ jwt: {{ {jwt} }} }} }}"))
+                    .unwrap();
+            PolicyResources::compile(&document, previous).unwrap()
+        };
+        let first = compile("keys", "a", &PolicyResources::default());
+        let shares_keys =
+            |next: PolicyResources| Arc::ptr_eq(&first.refreshables()[0].1, &next.refreshables()[0].1);
+        assert!(shares_keys(compile("keys", "b", &first)));
+        assert!(!shares_keys(compile("other", "a", &first)));
+    }
 
     #[test]
     fn the_number_of_policy_files_is_limited() {

@@ -73,6 +73,8 @@ pub(crate) struct RoutePolicies {
     pub(super) error_service: Option<ErrorServicePolicy>,
     pub(super) accepts_grpc_web: bool,
     pub(super) is_https_only: bool,
+    /// The header in which an authorization service names the user.
+    pub(super) service_user_header: Option<HeaderName>,
     pub(super) error_pages: Option<Arc<ErrorPages>>,
     pub(crate) dependencies: Box<[Dependency]>,
 }
@@ -269,6 +271,8 @@ impl RoutePolicies {
                 caller.credentials.get_or_insert_default().insert(credential.field, text);
             }
         }
+        caller.named_by_service =
+            self.service_user_header.as_ref().and_then(|name| auth_request.parts.headers.get(name).cloned());
         caller.consumer = auth_request.sender.consumer;
         (caller.claims, response_policies.cookies) = (auth_request.claims, auth_request.cookies);
         Ok(())

@@ -75,6 +75,8 @@ pub(crate) struct Caller {
     pub(crate) name: Option<Vec<u8>>,
     /// The user whose password `basic_auth` has verified. Unlike `name`, this is never the name of an API key.
     pub(crate) basic_user: Option<HeaderValue>,
+    /// The user whom a `forward_auth` or `ext_authz` service has named.
+    pub(crate) named_by_service: Option<HeaderValue>,
     /// The consumer whose plan applies to the request.
     pub(crate) consumer: Option<Arc<Consumer>>,
 }

@@ -194,9 +194,9 @@ fn a_removed_key_is_refused_whatever_the_encoding_of_the_other_lines() {
 
 #[test]
 fn a_comment_or_a_word_does_not_become_the_secret() {
-    let cluster = TestCluster::start(1);
-    let mut routes = protect_routes(&cluster, [secret_file(), secret_file()]);
-    let texts = ["# revoked after the secret had leaked into a log", "revoked"];
+    let mut cluster = TestCluster::start(1);
+    let mut routes = protect_routes(&cluster, [secret_file(), secret_file(), secret_file()]);
+    let texts = ["# revoked after the secret had leaked into a log", "revoked", "leaked on Monday"];
     routes.iter().zip(texts).for_each(|(route, text)| replace_file(&route.file, text));
     await_statuses(&cluster, &routes, 401);
     for (route, text) in routes.iter_mut().zip(texts) {
@@ -205,7 +205,12 @@ fn a_comment_or_a_word_does_not_become_the_secret() {
             bearer_header(&jsonwebtoken::encode(&jsonwebtoken::Header::default(), &claims(), &key).unwrap());
     }
     assert_statuses(&cluster, &routes, 401);
-    await_problems(&cluster, "n1", &json!([["policy r1.jwt", false]]));
+    await_problems(&cluster, "n1", &json!([["policy r1.jwt", false], ["policy r2.jwt", false]]));
+
+    cluster.stop(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    assert_statuses(&cluster, &routes[..2], 401);
 }
 
 #[test]

@@ -82,6 +82,32 @@ fn an_id_works_at_every_node_but_only_for_its_consumer_and_at_its_target() {
 }
 
 #[test]
+fn an_id_works_only_for_the_user_whom_an_authorization_service_has_named() {
+    let provider = Provider::start(200, "", STORED);
+    let authorizer = Upstream::start(|mut peer| {
+        while let Some(request) = peer.request() {
+            let user = request.field("x-api-key").unwrap_or_default();
+            peer.send(&format!(
+                "HTTP/1.1 200 OK\r\nX-Groups: staff\r\nX-User: {user}\r\nContent-Length: 0\r\n\r\n"
+            ));
+        }
+    });
+    let cluster = TestCluster::start(1);
+    let policy = "policies: { sso: { forward_auth: { service: sso, request_headers: [X-Api-Key], response_headers: [X-Groups, X-User] } } }";
+    let services = [("first", provider.address), ("sso", authorizer.address)];
+    cluster.apply(
+        0,
+        &super::document(&services, "policies: [sso], models: { fast: [{ service: first }] }", policy),
+    );
+    let id = eventually(TIMEOUT, "ids are sealed", || {
+        let id = send(cluster.web(0), "ann", "POST", "", &json!({ "model": "fast" })).json()["id"].clone();
+        id.as_str().filter(|id| id.contains("_gogate")).map(str::to_owned).ok_or(id.to_string())
+    });
+    let read = |user| send(cluster.web(0), user, "GET", &format!("/{id}"), &Value::Null).status;
+    assert_eq!(["ann", "bob"].map(read), [200, 404]);
+}
+
+#[test]
 fn a_stream_has_one_sealed_id_in_all_its_events() {
     let events = format!(
         "data: {{\"type\":\"response.created\",\"response\":{{\"id\":\"resp_1\"}}}}\n\ndata: {{\"response\":{STORED}}}\n\n"

@@ -21,8 +21,24 @@ use crate::reloading::{
 
 const WORD_BYTES_MAX: usize = 16;
 
+/// The words with which operators withdraw a secret, and those that scripts write when a value is missing. They are never a secret,
+/// because a restarted node cannot know that they have replaced a longer one.
+const PLACEHOLDERS: [&str; 11] = [
+    "deleted",
+    "disabled",
+    "expired",
+    "invalid",
+    "none",
+    "null",
+    "removed",
+    "revoked",
+    "undefined",
+    "withdrawn",
+    "<no value>",
+];
+
 /// Reads and watches the file. A short secret is accepted with a warning, because released documents have such secrets, but it
-/// never replaces a secret of full length. It is then most likely a word such as `revoked`, with which anybody could sign tokens.
+/// never replaces a secret of full length. It is then most likely a remark, with which anybody could sign tokens.
 pub(super) fn watch(
     policy: &str,
     path: &Path,
@@ -37,6 +53,11 @@ pub(super) fn watch(
                 "the secret file of a JWT policy is empty or has only comments, so no token is accepted"
             );
             return Ok(ParsedContent::complete(no_keys));
+        }
+        if let Some(word) = PLACEHOLDERS.iter().find(|word| secret.eq_ignore_ascii_case(word)) {
+            let problem = format!("no token is accepted, because `{word}` is not a secret");
+            let suggestion = "write a secret, or empty the file".to_owned();
+            return Ok(ParsedContent { value: no_keys, skipped: Some((problem, Some(suggestion))) });
         }
         match jose::check_secret_length(secret, &algorithms) {
             Ok(()) => had_full_length.store(true, Relaxed),

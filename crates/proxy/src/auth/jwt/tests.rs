@@ -346,6 +346,26 @@ fn issuer_and_audience_must_match_exactly() {
 }
 
 #[test]
+fn required_claims_can_be_booleans_numbers_or_nested() {
+    let claims = r#"{"exp":1e12,"verified":true,"tenant":42,"realm":{"roles":["admin"]},"a.b":"exact","a":{"b":"nested"}}"#;
+    let token = hs256_token(r#"{"alg":"HS256"}"#, claims);
+    for (claim, value, is_accepted) in [
+        ("verified", "true", true),
+        ("verified", "false", false),
+        ("tenant", "42", true),
+        ("tenant", "4", false),
+        ("realm.roles", "admin", true),
+        ("realm.roles", "user", false),
+        ("a.b", "exact", true),
+        ("a.b", "nested", false),
+    ] {
+        let mut policy = jwt_policy(&[Algorithm::HS256]);
+        policy.required = vec![(claim.into(), vec![value.into()])];
+        assert_eq!(validate_hs256(&token, &policy).is_ok(), is_accepted, "{claim}: {value}");
+    }
+}
+
+#[test]
 fn claims_are_rendered_as_text_or_json() {
     let claims = json!({ "exp": NOW_UNIX_SECONDS + 60, "s": "é", "n": 7, "b": true, "l": ["a", 1], "o": { "k": "v" }, "z": null });
     let claims = validate_hs256(

@@ -14,7 +14,10 @@ use gogate_config::{
 use gogate_tls::jose::KeySet;
 use serde_json::{Map, Value};
 
-use crate::auth::unverified_claims::remove_unverified;
+use crate::auth::{
+    claim_values::{find_claim, is_or_contains_accepted},
+    unverified_claims::remove_unverified,
+};
 
 /// Longer tokens are rejected without being parsed.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 << 10;
@@ -151,7 +154,7 @@ impl Claims {
         }
         let is_good = |(claim, texts): &(String, Vec<String>)| {
             Jwt::is_scope_claim(claim)
-                || self.claim_strings(claim, true).any(|text| texts.iter().any(|value| value == text))
+                || find_claim(&self.0, claim).is_some_and(|value| is_or_contains_accepted(value, texts))
         };
         if !policy.required.iter().all(is_good) {
             return Err("a claim of the token is not what is required");

@@ -83,7 +83,7 @@ mod tests {
         )
         .unwrap();
         let [PolicyKind::Jwt(policy)] = &document.policies["p"].kinds[..] else { panic!("not a JWT policy") };
-        Jwt::new("p", policy).unwrap()
+        Jwt::new("p", policy, None).unwrap()
     }
 
     proptest! {

@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use gogate_config::sha256_hex;
 use serde_json::{Map, Value, json};
 
-use crate::auth::unverified_claims::VERIFIABLE_CLAIMS;
+use crate::auth::{
+    claim_values::{find_claim, is_accepted, is_or_contains_accepted},
+    unverified_claims::VERIFIABLE_CLAIMS,
+};
 
 /// The claims of a token, by name.
 pub type ClaimMap = Map<String, Value>;
@@ -115,11 +118,7 @@ impl NeededClaims {
 
 /// Returns whether a claim is one of the `accepted` values, or is a list that contains one.
 pub fn has_any_value(claims: &ClaimMap, claim: &str, accepted: &[String]) -> bool {
-    match claims.get(claim) {
-        Some(Value::Array(values)) => values.iter().any(|value| is_accepted(value, accepted)),
-        Some(value) => is_accepted(value, accepted),
-        None => false,
-    }
+    claims.get(claim).is_some_and(|value| is_or_contains_accepted(value, accepted))
 }
 
 /// Explains for the log why a claim has none of the accepted values. `all` includes the unverified claims that `trusted` lacks.
@@ -134,21 +133,5 @@ pub fn describe_mismatch(all: &ClaimMap, trusted: &ClaimMap, claim: &str) -> &'s
         "was left out because it has too many values (group overage): use app roles, or send only the groups that are assigned to the application"
     } else {
         "is missing: check `scopes` and the provider's claim mapping"
-    }
-}
-
-/// Finds a claim by its exact name, or else by a path whose names are joined with dots. The names may contain dots too.
-fn find_claim<'a>(claims: &'a ClaimMap, path: &str) -> Option<&'a Value> {
-    claims.get(path).or_else(|| {
-        let find_below = |(dot, _)| find_claim(claims.get(&path[..dot])?.as_object()?, &path[dot + 1..]);
-        path.match_indices('.').find_map(find_below)
-    })
-}
-
-fn is_accepted(value: &Value, accepted: &[String]) -> bool {
-    match value {
-        Value::String(text) => accepted.contains(text),
-        Value::Bool(_) | Value::Number(_) => accepted.contains(&value.to_string()),
-        Value::Null | Value::Array(_) | Value::Object(_) => false,
     }
 }

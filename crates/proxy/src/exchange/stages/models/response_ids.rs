@@ -109,7 +109,10 @@ impl ResponseIdKey {
                 let subject = ["sub", "client_id", "azp", "email"].iter().find_map(|name| claims.text(name));
                 format!("subject {} {}", claims.text("iss").unwrap_or_default(), subject.unwrap_or_default())
             }
-            (None, None) => format!("user {}", caller.name.as_deref().unwrap_or_default().escape_ascii()),
+            (None, None) => match (&caller.name, &caller.named_by_service) {
+                (None, Some(user)) => format!("named {}", user.as_bytes().escape_ascii()),
+                (name, _) => format!("user {}", name.as_deref().unwrap_or_default().escape_ascii()),
+            },
         };
         let sizes =
             Arc::clone(self.sizes.get_or_init(|| (0..SIZES_MAX).map(|_| AtomicU64::new(0)).collect()));

@@ -1,0 +1,142 @@
+//! Warns about documents in which clients miss the TLS listener that is meant for them.
+
+use crate::{
+    document::{Action, ClientAuth, Document, HostPattern, Listener, PolicyKind, Route},
+    problem::Problem,
+};
+
+/// Finds the routes that require a client certificate on one listener, and are also on a listener that does not. A route that
+/// names its listeners is exempt, because that choice is deliberate.
+pub(crate) fn find_routes_without_client_certificates(document: &Document) -> Vec<Problem> {
+    let listeners: Vec<_> = document.listeners.iter().filter(|(_, listener)| listener.is_http()).collect();
+    let requires_any = |listener: &Listener| {
+        let of_names = listener.server_names.iter().filter_map(|entry| Some(entry.tls.as_ref()?.client_auth));
+        of_names
+            .chain(listener.tls.as_ref().map(|tls| tls.client_auth))
+            .any(|own| own == ClientAuth::Required)
+    };
+    let requiring: Vec<_> = listeners.iter().filter(|(_, listener)| requires_any(listener)).collect();
+    let warning = |(position, route): (usize, &Route)| {
+        if !route.listeners.is_empty() || matches!(route.action, Action::Redirect(_)) {
+            return None;
+        }
+        let host = &route.matches.host;
+        let (protected, _) = requiring.iter().find(|(_, listener)| requires_certificate(listener, host))?;
+        let (open, _) = listeners.iter().find(|(_, listener)| {
+            !requires_certificate(listener, host) && !redirects_to_https(document, listener, route)
+        })?;
+        let problem = format!(
+            "the listener `{protected}` requires a client certificate for route `{}`, but the listener `{open}` serves the route without one",
+            route.name
+        );
+        let suggestion =
+            format!("write listeners: [{protected}], or list both listeners if that is intended");
+        Some(Problem { path: format!("routes[{position}]"), ..Problem::general(problem, Some(suggestion)) })
+    };
+    document.routes.iter().enumerate().filter_map(warning).collect()
+}
+
+/// Finds an `https_only` policy that redirects to port 443 although HTTPS has another port. Other ports are often mapped to 80 and
+/// 443, so the check applies only if the plain listener has port 80 or a loopback address.
+pub(crate) fn find_redirect_to_unused_port(document: &Document) -> Option<Problem> {
+    let (name, _) =
+        document.policies.iter().find(|(_, policy)| policy.kinds.contains(&PolicyKind::HttpsOnly))?;
+    let (secure, plain): (Vec<_>, Vec<_>) = document
+        .listeners
+        .values()
+        .filter(|listener| listener.is_http())
+        .partition(|listener| listener.tls.is_some());
+    let is_reached_directly =
+        |listener: &&Listener| listener.address.port() == 80 || listener.address.ip().is_loopback();
+    let port = secure.first()?.address.port();
+    let has_default_port = document.listeners.values().any(|listener| listener.address.port() == 443);
+    (!has_default_port && plain.iter().any(is_reached_directly) && document.trusted_proxies.is_empty()).then(|| {
+        let problem = format!("`https_only` redirects to port 443, but HTTPS is served on port {port}");
+        let suggestion = format!("unless port 443 leads there, use a route with redirect: {{ to: \"https://{{host}}:{port}{{uri}}\" }}");
+        Problem { path: format!("policies.{name}"), ..Problem::general(problem, Some(suggestion)) }
+    })
+}
+
+fn requires_certificate(listener: &Listener, host: &HostPattern) -> bool {
+    let specificity = |pattern: &HostPattern| match (pattern, host) {
+        _ if pattern == host => Some(usize::MAX),
+        (HostPattern::Wildcard(parent), HostPattern::Exact(name) | HostPattern::Wildcard(name)) => {
+            name.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.')).then_some(parent.len())
+        }
+        _ => None,
+    };
+    let entries = listener.server_names.iter().filter_map(|entry| Some((specificity(&entry.host)?, entry)));
+    let client_auth = match entries.max_by_key(|(specificity, _)| *specificity) {
+        Some((_, entry)) => entry.tls.as_ref().map(|tls| tls.client_auth),
+        None => listener.tls.as_ref().map(|tls| tls.client_auth),
+    };
+    client_auth == Some(ClientAuth::Required)
+}
+
+fn redirects_to_https(document: &Document, listener: &Listener, route: &Route) -> bool {
+    let mut policies = route.policies_with(&listener.policies).filter_map(|name| document.policies.get(name));
+    let host = route.matches.host.to_string();
+    let mut automatic = document.listeners.values().filter_map(|listener| listener.tls.as_ref());
+    listener.tls.is_none()
+        && (policies.any(|policy| policy.kinds.contains(&PolicyKind::HttpsOnly))
+            || automatic.any(|tls| tls.hosts().contains(&host)))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::check::document_and_warnings;
+
+    const CLIENT_AUTH: &str = "client_auth: required, client_ca_file: /ca.pem";
+
+    fn count_warnings(web: &str, secure: &str, route: &str, subject: &str) -> usize {
+        let text = format!(
+            "certificates: {{ own: {{ cert_file: /own.pem, key_file: /own.key }} }}
+listeners: {{ web: {{ address: '{web}' }}, secure: {{ {secure} }} }}
+policies: {{ encrypted: {{ https_only: true }} }}
+routes: [{{ name: admin, service: '127.0.0.1:9000', {route} }}]"
+        );
+        let (_, warnings) = document_and_warnings(&text).unwrap();
+        warnings.iter().filter(|warning| warning.problem.contains(subject)).count()
+    }
+
+    #[test]
+    fn a_route_that_avoids_client_certificates_on_another_listener_causes_a_warning() {
+        let whole = format!("address: '0.0.0.0:443', tls: {{ certificates: [own], {CLIENT_AUTH} }}");
+        let by_name = format!(
+            "address: '0.0.0.0:443', tls: {{ certificates: [own] }}, \
+             server_names: {{ '*.corp.test': {{ {CLIENT_AUTH} }}, www.corp.test: {{ client_auth: none }} }}"
+        );
+        for (secure, route, expected) in [
+            (&whole, "", 1),
+            (&whole, "listeners: [web, secure]", 0),
+            (&whole, "policies: [encrypted]", 0),
+            (&by_name, "match: { host: admin.corp.test }", 1),
+            (&by_name, "match: { host: admin.corp.test }, listeners: [secure]", 0),
+            (&by_name, "match: { host: www.corp.test }", 0),
+            (&by_name, "match: { host: notcorp.test }", 0),
+        ] {
+            assert_eq!(
+                count_warnings("0.0.0.0:80", secure, route, "client certificate"),
+                expected,
+                "{secure} {route}"
+            );
+        }
+    }
+
+    #[test]
+    fn https_only_causes_a_warning_if_port_443_is_neither_served_nor_mapped() {
+        for (web, port, expected) in [
+            ("0.0.0.0:80", 8443, 1),
+            ("127.0.0.1:8080", 8443, 1),
+            ("0.0.0.0:8080", 8443, 0),
+            ("0.0.0.0:80", 443, 0),
+        ] {
+            let secure = format!("address: '0.0.0.0:{port}', tls: {{ certificates: [own] }}");
+            assert_eq!(
+                count_warnings(web, &secure, "policies: [encrypted]", "port 443"),
+                expected,
+                "{web} {port}"
+            );
+        }
+    }
+}
