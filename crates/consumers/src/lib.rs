@@ -25,6 +25,8 @@ mod view;
 
 #[doc(hidden)]
 pub use self::state::target_usage::{PricedTokens, UsageTarget};
+#[doc(hidden)]
+pub use self::token_admission::DEFAULT_OUTPUT_RESERVATION;
 pub use self::{
     enforcer::Enforcer,
     period::{Hour, Period, PeriodUnit},

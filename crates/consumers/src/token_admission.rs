@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The output tokens that are reserved for a request that does not limit its output.
-const DEFAULT_OUTPUT_RESERVATION: u64 = 1024;
+pub const DEFAULT_OUTPUT_RESERVATION: u64 = 1024;
 
 /// Larger numbers of one request are reduced to this, so that the counters cannot overflow.
 pub(crate) const TOKENS_PER_REQUEST_MAX: u64 = u32::MAX as u64;

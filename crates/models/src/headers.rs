@@ -99,6 +99,7 @@ pub fn prevent_long_retry(response: &mut HeaderMap) {
     }
 }
 
-pub(super) fn prevent_retry(response: &mut HeaderMap) {
+/// Tells the providers' client libraries not to repeat the request.
+pub fn prevent_retry(response: &mut HeaderMap) {
     response.insert("x-should-retry", HeaderValue::from_static("false"));
 }

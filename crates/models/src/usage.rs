@@ -106,8 +106,9 @@ impl ResponseStatus {
 #[derive(Debug, Default)]
 pub struct UsageTally {
     counts: ReportedCounts,
-    /// The estimated tokens of the text that has arrived since the output was last reported.
-    unreported_output: u64,
+    /// The text that has arrived since the output was last reported, and the number of objects that had any.
+    unreported_bytes: u64,
+    unreported_objects: u64,
     batch: BatchSummary,
     /// Whether Ollama has only loaded or unloaded the model.
     has_run_no_model: bool,
@@ -310,9 +311,10 @@ impl UsageTally {
         self.counts.end_object(object.ends_output);
         self.batch.text_bytes += object.text_bytes;
         if object.reports_output {
-            (self.is_output_reported, self.unreported_output) = (true, 0);
+            (self.is_output_reported, self.unreported_bytes, self.unreported_objects) = (true, 0, 0);
         } else if object.kind != ObjectKind::Repetition {
-            self.unreported_output += object.text_bytes.div_ceil(BYTES_PER_TOKEN);
+            self.unreported_bytes += object.text_bytes;
+            self.unreported_objects += u64::from(object.text_bytes > 0);
         }
         let is_output = match object.kind {
             ObjectKind::Empty | ObjectKind::Preamble => false,
@@ -332,7 +334,9 @@ impl UsageTally {
 
     /// Returns the reported output, and the estimate of the text that has arrived since.
     pub fn seen_output(&self) -> u64 {
-        self.counts.of_own_model().output + self.unreported_output
+        // Each event has at least one token. Rounding up each event's text would count a single long word twice.
+        self.counts.of_own_model().output
+            + self.unreported_bytes.div_ceil(BYTES_PER_TOKEN).max(self.unreported_objects)
     }
 
     /// Discards the counts that have been reported so far, so that they are not charged.
@@ -389,7 +393,7 @@ impl UsageTally {
         let has_end_marker = self.finished_choices > 0 && !self.awaits_usage;
         let has_ended = work == Work::Complete || has_end_marker;
         let is_final = self.is_output_reported || (has_input && (has_ended || estimate.output == 0));
-        let is_exact = is_final && self.unreported_output == 0 && has_input;
+        let is_exact = is_final && self.unreported_bytes == 0 && has_input;
         if is_exact || work == Work::Refused || self.has_run_no_model || estimate == Estimate::default() {
             return Usage { tokens, is_estimated: false };
         }

@@ -289,7 +289,14 @@ impl RequestContext {
             page
         } else if self.is_for_model {
             let is_stream = self.record.model_call.as_ref().is_some_and(|call| call.is_stream);
-            gogate_models::errors::error_response(error, self.request_id(), is_stream).map(LocalBody::Full)
+            let mut response = gogate_models::errors::error_response(error, self.request_id(), is_stream);
+            // An extension has failed on the model's answer. A repetition would be charged again, and would probably fail again.
+            if matches!(error, ProxyError::Extension(..))
+                && self.record.model_call.as_ref().is_some_and(|call| call.has_generated())
+            {
+                gogate_models::headers::prevent_retry(response.headers_mut());
+            }
+            response.map(LocalBody::Full)
         } else {
             error.response(self.request_id()).map(LocalBody::Full)
         };

@@ -11,8 +11,8 @@ use std::{
 
 use gogate_config::document::Plan;
 use gogate_consumers::{
-    Consumer, Enforcer, ShortageCause, TokenEstimate, TokenLimitKind, TokenLimits, TokenReservation,
-    TokenShortage,
+    Consumer, DEFAULT_OUTPUT_RESERVATION, Enforcer, ShortageCause, TokenEstimate, TokenLimitKind,
+    TokenLimits, TokenReservation, TokenShortage,
 };
 use gogate_http::worker::{error::ProxyError, metrics::WorkerMetrics};
 
@@ -129,7 +129,9 @@ impl TokenAccount<'_> {
     ) -> Result<Option<TokenReservation>, TokenRefusal> {
         let Some((consumer, plan)) = self.0 else { return Ok(None) };
         let limits = &plan.limits;
-        let output_max = estimate.output_max.map(|tokens| tokens.min(plan.reserved_output_max));
+        let below_default = Some(plan.reserved_output_max).filter(|most| *most < DEFAULT_OUTPUT_RESERVATION);
+        let output_max =
+            estimate.output_max.map(|tokens| tokens.min(plan.reserved_output_max)).or(below_default);
         let estimate = TokenEstimate { output_max, ..estimate };
         let reservation = TokenReservation::new(enforcer, consumer.id, model, limits, estimate, now);
         let reservation = reservation.map_err(|shortage| {

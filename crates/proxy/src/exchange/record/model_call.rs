@@ -147,6 +147,12 @@ impl ModelCall {
         self.state.borrow_mut().attempt.first_output_at = Some(Instant::now());
     }
 
+    /// Returns whether the model has generated output for the current attempt, which is therefore charged.
+    pub(in crate::exchange) fn has_generated(&self) -> bool {
+        let tally = self.tally();
+        tally.has_output || tally.awaits_usage
+    }
+
     pub(in crate::exchange) fn tried_endpoints(&self) -> RefMut<'_, Vec<u64>> {
         RefMut::map(self.state.borrow_mut(), |state| &mut state.tried_endpoints)
     }
