@@ -2,6 +2,7 @@
 
 pub(crate) mod api;
 pub mod dns;
+mod dns_socket;
 mod probe;
 mod probe_target;
 pub mod probes;

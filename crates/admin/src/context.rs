@@ -4,6 +4,7 @@ pub mod part_versions;
 pub(crate) mod peer_capacity;
 pub mod peer_comparison;
 pub mod redacted;
+mod registrants;
 pub mod reload_problems;
 pub mod views;
 

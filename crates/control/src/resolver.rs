@@ -80,6 +80,8 @@ pub struct LookupError {
     pub(super) reason: String,
     /// Whether the name does not exist (NXDOMAIN) or has no record of the requested type.
     pub is_gone: bool,
+    /// Whether the server does not serve the name's zone (REFUSED).
+    is_refusal: bool,
 }
 
 impl Resolver {
@@ -136,21 +138,14 @@ impl Resolver {
             let records = entries.iter().filter(|address| address.is_ipv4() == is_v4).copied().collect();
             return Ok(Records { records, ttl: HOSTS_TTL });
         }
-        let mut failure = LookupError::not_found();
-        for name in self.expand_search_domains(host) {
-            for kind in [TYPE::A, TYPE::AAAA] {
-                match self.lookup(&name, kind, ip_from_record_data).await {
-                    Err(error) if error.is_gone => {}
-                    // A server failure does not prove that there is no A record, so do not fall back to AAAA.
-                    Err(error) => {
-                        failure = error;
-                        break;
-                    }
-                    found => return found,
-                }
+        self.search(host, |name| async move {
+            match self.lookup(&name, TYPE::A, ip_from_record_data).await {
+                // A server failure does not prove that there is no A record, so it is no reason to fall back to AAAA.
+                Err(error) if error.is_gone => self.lookup(&name, TYPE::AAAA, ip_from_record_data).await,
+                result => result,
             }
-        }
-        Err(failure)
+        })
+        .await
     }
 
     /// Returns the addresses that the hosts file has for `host`.
@@ -160,10 +155,22 @@ impl Resolver {
 
     /// The SRV records of a name.
     pub(super) async fn lookup_srv(&self, name: &str) -> Result<Records<SrvRecord>, LookupError> {
-        let mut failure = LookupError::not_found();
-        for name in self.expand_search_domains(name) {
-            match self.lookup(&name, TYPE::SRV, srv_from_record_data).await {
-                Err(error) if error.is_gone => {}
+        self.search(name, |name| async move { self.lookup(&name, TYPE::SRV, srv_from_record_data).await })
+            .await
+    }
+
+    /// Returns the records of the first expansion of `name` that has any.
+    async fn search<T, F>(&self, name: &str, lookup: impl Fn(String) -> F) -> Result<Records<T>, LookupError>
+    where
+        F: Future<Output = Result<Records<T>, LookupError>>,
+    {
+        let (mut failure, mut is_gone_as_written) = (LookupError::not_found(), false);
+        for (index, expanded) in self.expand_search_domains(name).into_iter().enumerate() {
+            let is_as_written = index == 0 && expanded == name;
+            match lookup(expanded).await {
+                Err(error) if error.is_gone => is_gone_as_written |= is_as_written,
+                // A server that has only the name's own zone, such as Consul's, refuses the names in the search domains.
+                Err(error) if error.is_refusal && is_gone_as_written => {}
                 Err(error) => failure = error,
                 found => return found,
             }
@@ -301,7 +308,10 @@ pub(super) async fn query_name_server(
     match parsed.rcode() {
         RCODE::NoError if !parsed.answers.is_empty() => Ok(response),
         RCODE::NoError | RCODE::NameError => Err(LookupError::not_found()),
-        code => Err(LookupError::new(&format!("the name server responds {code:?}"))),
+        code => Err(LookupError {
+            is_refusal: code == RCODE::Refused,
+            ..LookupError::new(&format!("the name server responds {code:?}"))
+        }),
     }
 }
 
@@ -331,11 +341,11 @@ pub(super) async fn query_over_tcp(server: impl ToSocketAddrs, query: &[u8]) -> 
 
 impl LookupError {
     pub(super) fn new(reason: &str) -> Self {
-        Self { reason: reason.to_owned(), is_gone: false }
+        Self { reason: reason.to_owned(), is_gone: false, is_refusal: false }
     }
 
     pub(super) fn not_found() -> Self {
-        Self { reason: "there is no such name".to_owned(), is_gone: true }
+        Self { reason: "there is no such name".to_owned(), is_gone: true, is_refusal: false }
     }
 }
 
@@ -383,6 +393,26 @@ mod tests {
         assert_eq!(resolver.addresses("x.invalid").await, Err(LookupError::not_found()));
         assert_eq!(resolver.lookup_srv("localhost").await, Err(LookupError::not_found()));
         assert!(!resolver.addresses("x.example").await.unwrap_err().is_gone);
+    }
+
+    #[tokio::test]
+    async fn a_refusal_in_a_search_domain_does_not_hide_that_a_full_name_is_gone() {
+        let resolver = Resolver::parse("search corp.example", "");
+        let refused = LookupError { is_refusal: true, ..LookupError::new("refused") };
+        for (name, in_search_domain, is_gone) in [
+            ("api.consul", &refused, true),
+            ("api", &refused, false),
+            ("api.consul", &LookupError::new("timeout"), false),
+        ] {
+            let lookup = |expanded: String| async move {
+                Err::<Records<()>, _>(if expanded == name {
+                    LookupError::not_found()
+                } else {
+                    in_search_domain.clone()
+                })
+            };
+            assert_eq!(resolver.search(name, lookup).await.unwrap_err().is_gone, is_gone, "{name}");
+        }
     }
 
     /// Builds the mock server's response. `big.example` has 200 addresses, and `alias.example` is a CNAME for

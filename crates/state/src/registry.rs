@@ -56,6 +56,7 @@ pub struct Registry {
     deadlines: BTreeSet<(u64, Arc<str>)>,
     /// An index by address of the instances that have a TTL or probes.
     addresses: AddressIndex,
+    addresses_without_ttl: AddressIndex,
     /// The services whose mass expiry is throttled, each with the number of instances to remove per expiry
     /// pass.
     spread: BTreeMap<Arc<str>, usize>,
@@ -250,6 +251,7 @@ impl Registry {
             services: _,
             deadlines: _,
             addresses: _,
+            addresses_without_ttl: _,
             totals: _,
             lapsed_services: _,
             check_ids: _,
@@ -437,6 +439,8 @@ impl Registry {
         if let Some(deadline_ms) = entry.deadline_ms {
             self.deadlines.insert((deadline_ms, id.clone()));
             self.addresses.insert(&entry.instance);
+        } else {
+            self.addresses_without_ttl.insert(&entry.instance);
         }
         self.services.entry(name.clone()).or_default().insert(id.clone());
         self.index_entry(&entry);
@@ -458,6 +462,8 @@ impl Registry {
         if let Some(deadline_ms) = deadline_ms {
             self.deadlines.remove(&(deadline_ms, instance.id.clone()));
             self.addresses.remove(&instance);
+        } else {
+            self.addresses_without_ttl.remove(&instance);
         }
         self.held.remove(id, HoldReason::AddressTaken);
         self.held.remove(id, HoldReason::CheckFailed);

@@ -258,6 +258,25 @@ fn srv_records_set_port_and_priority() {
 }
 
 #[test]
+fn a_registered_instance_shares_the_requests_with_the_preferred_srv_records() {
+    let dns = NameServer::start();
+    dns.set_loopback_a_records("two.internal", &[2]);
+    dns.set_loopback_a_records("three.internal", &[3]);
+    let (cluster, [_two, _three, four], _) = start_node_and_services(&dns, |port| {
+        let target =
+            |priority, name| RData::SRV(SRV { priority, weight: 1, port, target: Name::new_unchecked(name) });
+        dns.set_records(
+            "api.internal",
+            TYPE::SRV,
+            vec![target(1, "two.internal."), target(2, "three.internal.")],
+        );
+        document("discover: { srv: api.internal }")
+    });
+    cluster.register(0, "moved", "api", four.address);
+    await_responders(&cluster, &["two", "four"]);
+}
+
+#[test]
 fn failed_srv_targets_do_not_affect_others_and_are_retried_before_the_ttl() {
     let dns = NameServer::start();
     dns.set_loopback_a_records("first.slow.internal", &[2]);

@@ -62,3 +62,25 @@ fn disabled_instance_stays_disabled_across_registrations_until_enabled() {
         assert_eq!(found, status, "{body}: {output}");
     }
 }
+
+#[test]
+fn a_registration_warns_about_a_shared_address_and_enabling_returns_a_taken_address() {
+    let (cluster, service) = (TestCluster::start(2), TestService::start("both"));
+    cluster.apply(0, "services: { api: {}, other: {} }\nroutes: [{ name: api, service: api }]\n");
+    let register = |name: &str, ttl: &str| {
+        let body = serde_json::json!({ "id": name, "name": name, "address": service.address, "ttl": ttl });
+        cluster.register_from_json(0, &body.to_string())["warning"].to_string()
+    };
+    register("api", "1h");
+    await_response_on_all_nodes(&cluster, "both");
+    // A new cluster briefly uses the oldest storage format, in which no instance loses its address.
+    eventually(TIMEOUT, "the format is current", || {
+        let format = json(cluster.admin(0), "GET", "/v1/cluster", "").1["format"].clone();
+        if format == gogate_cluster::state::FORMAT { Ok(()) } else { Err(format.to_string()) }
+    });
+    assert_eq!(register("other", "0s"), "null");
+    await_response_on_all_nodes(&cluster, "503");
+    assert_eq!(cluster.cli(Some(0), &["service", "enable", "api"]).0, Some(0));
+    await_response_on_all_nodes(&cluster, "both");
+    assert!(register("api", "1h").contains("of `other` has the same address and no TTL"));
+}

@@ -28,12 +28,16 @@ use simple_dns::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, UdpSocket},
+    net::{TcpListener, TcpStream},
     sync::Semaphore,
     task::JoinSet,
 };
 
-use super::{DATACENTER, host_and_port, is_datacenter};
+use super::{
+    DATACENTER,
+    dns_socket::{DnsSocket, QueryPath, RECEIVE_BUFFER_BYTES},
+    host_and_port, is_datacenter,
+};
 
 /// Maximum size of a query.
 const QUERY_BYTES_MAX: u16 = 1232;
@@ -66,7 +70,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The TCP and UDP sockets of the DNS server.
 pub struct Sockets {
     tcp: TcpListener,
-    udp: UdpSocket,
+    udp: DnsSocket,
     dns_servers: Vec<SocketAddr>,
 }
 
@@ -108,13 +112,14 @@ pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
         dns_servers: sockets.dns_servers.into(),
         host_lookups: Arc::new(Semaphore::new(HOST_LOOKUPS_MAX)),
     };
-    let (mut connections, mut query) = (JoinSet::new(), [0; QUERY_BYTES_MAX as usize]);
+    let (mut connections, mut buffer) = (JoinSet::new(), vec![0; RECEIVE_BUFFER_BYTES]);
     let mut udp_queries = FuturesUnordered::new();
     loop {
         tokio::select! {
-            received = sockets.udp.recv_from(&mut query), if udp_queries.len() < UDP_QUERIES_MAX => {
-                if let Ok((length, from)) = received {
-                    udp_queries.push(zone.serve_udp_query(&sockets.udp, query[..length].to_vec(), from));
+            received = sockets.udp.receive(&mut buffer), if udp_queries.len() < UDP_QUERIES_MAX => {
+                if let Ok((path, queries)) = received {
+                    let queries = queries.into_iter().filter(|query| query.len() <= QUERY_BYTES_MAX.into());
+                    udp_queries.extend(queries.map(|query| zone.serve_udp_query(&sockets.udp, query, path)));
                 }
             }
             Some(()) = udp_queries.next() => tokio::task::yield_now().await,
@@ -235,9 +240,8 @@ impl Sockets {
     /// # Errors
     /// Fails if the UDP port is in use.
     pub fn beside(tcp: std::net::TcpListener) -> io::Result<Self> {
-        let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
-        udp.set_nonblocking(true)?;
-        Ok(Self { tcp: TcpListener::from_std(tcp)?, udp: UdpSocket::from_std(udp)?, dns_servers: Vec::new() })
+        let udp = DnsSocket::bind(tcp.local_addr()?)?;
+        Ok(Self { tcp: TcpListener::from_std(tcp)?, udp, dns_servers: Vec::new() })
     }
 
     /// Sets the name servers that resolve the host names of instances, in place of the system's.
@@ -264,10 +268,10 @@ impl ConsulDnsResponder {
         stream.write_all(&[&length[..], &response].concat()).await.ok()
     }
 
-    async fn serve_udp_query(&self, socket: &UdpSocket, query: Vec<u8>, from: SocketAddr) {
-        if let Some(response) = self.respond(&query, from.ip(), true).await {
+    async fn serve_udp_query(&self, socket: &DnsSocket, query: Vec<u8>, path: QueryPath) {
+        if let Some(response) = self.respond(&query, path.client.ip(), true).await {
             // Ignore a send error, because UDP clients retry.
-            let _ = socket.send_to(&response, from).await;
+            let _ = socket.respond(path, &response).await;
         }
     }
 

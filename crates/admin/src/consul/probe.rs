@@ -166,7 +166,13 @@ impl Prober {
             }
             match TcpStream::connect(address).await {
                 Ok(tcp) => return Ok(tcp),
-                Err(error) => failure = error.into(),
+                Err(error) => {
+                    failure = match error.into() {
+                        // The address is named, because a check of `localhost` goes to the instance's host instead.
+                        ProbeError::Instance(why) => ProbeError::Instance(format!("{why} ({address})")),
+                        other => other,
+                    };
+                }
             }
         }
         Err(failure)

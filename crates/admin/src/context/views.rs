@@ -21,7 +21,7 @@ use gogate_telemetry::failures::FailedRequest;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::peer_capacity::PeerCapacity;
+use super::{peer_capacity::PeerCapacity, registrants::Registrants};
 use crate::response::json_bytes;
 
 /// Timeout for a node's report.
@@ -44,6 +44,7 @@ pub struct Views {
     pub(crate) peers_revision: AtomicU64,
     pub(crate) peer_capacity: PeerCapacity,
     pub(crate) change_priority: ChangePriority,
+    pub(crate) consul_registrants: Registrants,
     failures: Fresh<NodeReports<Vec<FailedRequest>>>,
     backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
     pub(crate) traffic: Fresh<Bytes>,

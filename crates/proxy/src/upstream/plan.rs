@@ -146,11 +146,19 @@ impl Upstream {
                 endpoints.push(PlannedEndpoint { target, weight, priority, zone, source, state });
             }
         };
+        let mut registered_priority = 0;
         let discovered = match &service.discover {
             Some(DnsName::Host(address)) => Some(Endpoint::new(address.clone())),
             Some(srv @ DnsName::Srv(_)) => {
                 names.push(srv.clone());
-                for found in known_names.get(srv).map_or(&[][..], |found| found) {
+                let records = known_names.get(srv).map_or(&[][..], |found| found);
+                // SRV priorities only order the records, and Consul's begin at 1. Registered instances therefore share the
+                // requests with the preferred records, unless a fixed endpoint ranks at least as high as those.
+                let preferred = records.iter().map(|found| found.priority).min();
+                registered_priority = preferred
+                    .filter(|preferred| service.endpoints.iter().all(|own| own.priority > *preferred))
+                    .unwrap_or(0);
+                for found in records {
                     add(
                         Target::from_dns_result(found, false),
                         found.weight,
@@ -169,6 +177,11 @@ impl Upstream {
         let registered = registered.iter().map(|endpoint| (endpoint, EndpointSource::Registered));
         for (endpoint, source) in declared.chain(discovered).chain(registered) {
             let Endpoint { address, weight, priority, epoch, zone, .. } = endpoint;
+            let priority = &if source == EndpointSource::Registered {
+                registered_priority.max(*priority)
+            } else {
+                *priority
+            };
             let may_use = source == EndpointSource::Static || endpoint.unix_socket().is_none();
             let Some(mut target) = Target::new(endpoint).filter(|_| may_use) else {
                 warn!(service = %name, %address, "service instance skipped: its address is not host:port, so the instance receives no requests");

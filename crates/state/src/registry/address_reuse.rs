@@ -81,6 +81,15 @@ impl Registry {
         held
     }
 
+    /// Returns an instance of another service that has the address of `instance`, and no TTL.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn neighbour_without_ttl(&self, instance: &Instance) -> Option<&Arc<Instance>> {
+        let mut ids =
+            self.addresses_without_ttl.instance_ids_of_other_services(&instance.address, &instance.name);
+        self.get(ids.next()?).filter(|other| other.has_port())
+    }
+
     pub(crate) fn set_registration_count(&mut self, id: &str, count: u8) {
         if let Some(entry) = self.instances.get_mut(id) {
             entry.registrations_since_heartbeat = count;

@@ -87,6 +87,7 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
 pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
     let write = WriteRequest::new(&request);
     let id = write.authorized_instance_id().await?;
+    write.reject_namesake_of_own_instance(&id)?;
     write.propose(CheckChange::Deregister { id: id.as_str().into() }, &[], id).await
 }
 
@@ -247,6 +248,9 @@ impl<'a> WriteRequest<'a> {
         let previous = previous
             .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
         let subject = format!("{} of {}", registration.id, registration.name);
+        if let Agent::Client { host, .. } = &agent {
+            context.views.consul_registrants.record(host, &registration.id);
+        }
         let stores_details = self.stores_details(&details.probes.values().collect::<Vec<_>>()).await;
         let registrar = match registration_command(context, caller, registration.clone(), previous)? {
             Command::RegisterLimited { registrar, .. } => Some(registrar),
@@ -320,6 +324,17 @@ impl<'a> WriteRequest<'a> {
             None if self.caller.is_limited() => Err(Refusal::UnknownInstance { id: id.into() }.into()),
             None => Ok(id),
         }
+    }
+
+    /// Fails if the caller's machine has registered the id of the stored instance `id`, but that instance is another machine's.
+    fn reject_namesake_of_own_instance(&self, id: &str) -> Result<(), ApiError> {
+        let Some(listed) = self.context.cluster.read(|state| state.registry().listed(id)) else {
+            return Ok(());
+        };
+        let (host, plain_id) = (callers_host(self.context, self.caller), listed.plain_id(id));
+        let is_namesake = matches!(listed.ownership(&self.agent()), Ownership::Foreign | Ownership::SameNode)
+            && self.context.views.consul_registrants.has_registered(&host, plain_id);
+        if is_namesake { Err(Refusal::UnknownInstance { id: plain_id.into() }.into()) } else { Ok(()) }
     }
 
     /// Submits a change through Raft. The request body `payload` is used to recognize a retried request, and

@@ -40,10 +40,17 @@ pub(crate) async fn disable(
     propose_instance_change(call, id, IdempotencyKey::wrap_command(once, command)).await
 }
 
-/// `DELETE /v1/services/{id}/disabled`
+/// `DELETE /v1/services/{id}/disabled`. If the instance is not disabled but has lost its address, it gets the address back,
+/// because an instance without a TTL sends no heartbeat that would prove it to be running.
 pub(crate) async fn enable(call: Invocation<'_>, id: &str) -> Result<u64, ApiError> {
-    let command = Command::Release { id: id.into(), reason: HoldReason::Disabled };
-    propose_instance_change(call, id, IdempotencyKey::wrap_command(call.idempotency_key(&[])?, command)).await
+    let release = |reason| Command::Release { id: id.into(), reason };
+    let command = IdempotencyKey::wrap_command(call.idempotency_key(&[])?, release(HoldReason::Disabled));
+    let hold = call.context.cluster.read(|state| state.registry().get(id).and_then(|instance| instance.held));
+    let index = propose_instance_change(call, id, command).await?;
+    if hold.is_some_and(|hold| hold.reason == HoldReason::AddressTaken) {
+        return propose_instance_change(call, id, release(HoldReason::AddressTaken)).await;
+    }
+    Ok(index)
 }
 
 /// Parses the duration in a JSON body. Returns `None` if the instance is to be disabled indefinitely.

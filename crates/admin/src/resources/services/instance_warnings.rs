@@ -16,6 +16,7 @@ pub(crate) fn find(context: &Context, instance: &Instance, registrant: Option<Ip
         unused_service(context, &instance.name),
         foreign_loopback(context, instance, registrant),
         ignored_weight(context, instance),
+        registrant.and_then(|_| shared_address(context, instance)),
     ];
     warnings.into_iter().flatten().reduce(|all, next| format!("{all}. Also, {next}"))
 }
@@ -53,6 +54,16 @@ fn foreign_loopback(context: &Context, instance: &Instance, registrant: Option<I
 fn spans_machines<'a>(peers: impl Iterator<Item = &'a str>, registrant: Option<IpAddr>) -> bool {
     peers.map(remote_host).collect::<BTreeSet<_>>().len() > 1
         || registrant.is_some_and(|client| !client.to_canonical().is_loopback())
+}
+
+/// An instance without a TTL sends no heartbeats, so the cluster cannot know whether it shares a process with the new instance or has
+/// left its address to that instance.
+fn shared_address(context: &Context, instance: &Instance) -> Option<String> {
+    let other = context.cluster.read(|state| state.registry().neighbour_without_ttl(instance).cloned())?;
+    Some(format!(
+        "the instance `{}` of `{}` has the same address and no TTL; deregister it if it has stopped, or its requests will reach this instance",
+        other.id, other.name
+    ))
 }
 
 fn ignored_weight(context: &Context, instance: &Instance) -> Option<String> {
