@@ -636,3 +636,50 @@ routes: [{{ name: all, service: service, retries: {{ attempts: 3, on: [connect],
     let texts = get_response_bodies(&mut client, 6);
     assert_eq!(texts.iter().filter(|text| *text == "backup").count(), 3, "{texts:?}");
 }
+
+#[test]
+fn the_retries_of_one_request_count_once_for_the_breaker() {
+    let (upstream, count) = counting_upstream(RESPONSE_503);
+    let retries = "retries: { attempts: 2, on: ['503'], backoff: 0ms }";
+    let gateway =
+        Gateway::start(&document("circuit_breaker: { failures: 3, open_for: 1h }", retries, &[&upstream]));
+    let mut client = gateway.client();
+    for request in 1..=2 {
+        assert_eq!(client.get("/").status(), 503);
+        assert_eq!(count.load(Ordering::SeqCst), 3 * request);
+    }
+}
+
+#[test]
+fn a_connection_is_not_reused_after_a_500() {
+    let upstream = Upstream::start(|mut peer| {
+        peer.request();
+        peer.send("HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n");
+        // The endpoint closes the connection just when the next request arrives.
+        peer.request();
+    });
+    let gateway = Gateway::start(&document("", "", &[&upstream]));
+    let mut client = gateway.client();
+    for _ in 0..2 {
+        client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
+        assert_eq!(client.response().status(), 500);
+    }
+}
+
+#[test]
+fn a_backup_takes_over_from_a_frozen_primary_whose_clients_give_up() {
+    let (frozen, backup) =
+        (Upstream::start(|mut peer| while peer.request().is_some() {}), named_upstream("backup"));
+    let gateway = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ endpoints: ['{}', {{ address: '{}', priority: 1 }}], timeouts: {{ request: 1h }} }} }}
+routes: [{{ name: all, service: api }}]",
+        frozen.address, backup.address
+    )));
+    eventually("the backup responds", || {
+        let mut client = std::net::TcpStream::connect(gateway.address()).unwrap();
+        client.set_read_timeout(Some(Duration::from_millis(800))).unwrap();
+        std::io::Write::write_all(&mut client, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+        client.peek(&mut [0]).map(drop).map_err(|error| error.to_string())
+    });
+}

@@ -112,7 +112,13 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
     exchange.responding_endpoint = Some(connection.selected.id());
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
         // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
-        let limit = TimeLimit { time: options.idle, until: options.grpc_deadline };
+        let is_quiet_stream = connection.pooled.data_left().is_none()
+            && head
+                .headers
+                .get(http::header::CONTENT_TYPE)
+                .is_some_and(|kind| gogate_http::head::headers::is_event_stream(kind.as_bytes()));
+        let time = if is_quiet_stream { upstream.plan.service.timeouts.stream } else { options.idle };
+        let limit = TimeLimit { time, until: options.grpc_deadline };
         return Ok(Reply::new(
             head,
             ReplyBody::Endpoint(EndpointBody { exchange: connection, limit, upload }),

@@ -251,13 +251,13 @@ async fn run_checks(
     // which it is checked more often and one success makes it healthy.
     let mut recovery_probes_left: u32 = 0;
     let is_full = || max_requests.is_some_and(|limit| state.load.in_flight() >= limit);
-    let (mut timeouts_while_full, mut is_port_closed) = (0, false);
+    let (mut timeouts_while_full, mut is_port_closed, mut has_passed) = (0, false, false);
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(due) => recovery_probes_left = recovery_probes_left.saturating_sub(1),
             () = state.registered_again.notified() => recovery_probes_left = check.unhealthy_after,
-            // A probe of a closed port costs the endpoint nothing, so it need not wait while clients get errors.
-            () = state.service.probes_wanted.notified(), if is_port_closed && state.health() == Health::Unhealthy => {}
+            // While clients get errors, a probe need not wait if it costs the endpoint nothing, or if it may complete a recovery.
+            () = state.service.probes_wanted.notified(), if (is_port_closed || has_passed) && state.health() == Health::Unhealthy => {}
         }
         let is_new = recovery_probes_left > 0 || state.health() == Health::Unknown;
         // Probe new endpoints more often, because they may get no traffic before their first success.
@@ -294,7 +294,8 @@ async fn run_checks(
                 Err(_) => Err("no response in time".to_owned()),
             }
         };
-        if outcome.is_ok() {
+        has_passed = outcome.is_ok();
+        if has_passed {
             timeouts_while_full = 0;
             state.record_answered_probe(instant_to_ms(Instant::now().into()));
         }

@@ -163,7 +163,11 @@ impl Http1Connection {
                 Ok(part) => {
                     if let Some(ResponsePart::Head(head)) = &part {
                         self.is_bound_to_client |= connection_login::is_wanted(head.status, &head.headers);
-                        self.idle_reuse_limit = idle_reuse_limit(keep_alive_timeout(&head.headers));
+                        // uvicorn closes the connection after an exception without announcing that, which would fail the next POST.
+                        self.idle_reuse_limit = match head.status {
+                            http::StatusCode::INTERNAL_SERVER_ERROR => Duration::ZERO,
+                            _ => idle_reuse_limit(keep_alive_timeout(&head.headers)),
+                        };
                         if self.read.is_empty() && !self.responses.has_ended() {
                             // Send a TCP ACK for the response head now, because Nagle's algorithm may make
                             // the backend delay the body until then.

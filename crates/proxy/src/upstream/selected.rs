@@ -21,6 +21,12 @@ use crate::upstream::{
 /// A connect failure that takes less time than this is harmless, because the request fails over without a noticeable delay.
 const HARMLESS_FAILURE_TIME: Duration = Duration::from_millis(250);
 
+/// The latency that `peak_ewma` assumes at least for a response with a status such as 500.
+const SERVER_ERROR_LATENCY_MIN: Duration = Duration::from_millis(250);
+
+/// A request whose client gives up sooner than this is no sign that the endpoint hangs.
+const ABANDONED_WAIT_MIN: Duration = Duration::from_millis(500);
+
 /// The endpoint chosen for a request, which counts as in flight until this value is dropped.
 ///
 /// Each attempt is [settled](Self::settle) once. If the value is dropped before that, an attempt with a response counts by the status
@@ -41,6 +47,8 @@ pub(crate) struct SelectedEndpoint {
     /// The outcome that the response head announces, or `None` before the response.
     announced: Cell<Option<Outcome>>,
     is_settled: Cell<bool>,
+    /// Whether an earlier attempt of the same request has failed at this endpoint.
+    is_repetition: Cell<bool>,
     /// When the endpoint last received a part of the request. It is `None` unless the balancer measures latency.
     latency_start: Cell<Option<Instant>>,
     /// Whether the request counts as in flight through this value, which ends with [`Self::take_over`].
@@ -64,6 +72,7 @@ impl SelectedEndpoint {
             is_probe: Cell::new(is_probe),
             announced: Cell::new(None),
             is_settled: Cell::new(false),
+            is_repetition: Cell::new(false),
             latency_start: Cell::new(measures_latency.then(Instant::now)),
             is_in_flight: Cell::new(true),
         }
@@ -92,6 +101,12 @@ impl SelectedEndpoint {
         self.standing.outage().is_some()
     }
 
+    /// Keeps a failure of this attempt from counting for the circuit breaker, which has counted the request already. Otherwise the
+    /// retries of a few requests for one broken URL would open the breaker for all clients.
+    pub(crate) fn mark_as_repetition(&self) {
+        self.is_repetition.set(true);
+    }
+
     /// Returns a value that counts the request as in flight instead of this one, and receives the rest of its outcome.
     pub(crate) fn take_over(&self) -> Self {
         Self {
@@ -100,6 +115,7 @@ impl SelectedEndpoint {
             is_probe: Cell::new(false),
             announced: self.announced.clone(),
             is_settled: Cell::new(self.is_settled.replace(true)),
+            is_repetition: self.is_repetition.clone(),
             latency_start: self.latency_start.clone(),
             is_in_flight: Cell::new(self.is_in_flight.take()),
             ..*self
@@ -241,7 +257,15 @@ impl SelectedEndpoint {
         }
         if let Some(start) = self.latency_start.get() {
             let now = Instant::now();
-            state.load.record_response_time(now.saturating_duration_since(start), instant_to_ms(now));
+            // An endpoint that fails quickly must not look faster than those that do the work.
+            let minimum = if matches!(outcome, Outcome::ServerError(_)) {
+                SERVER_ERROR_LATENCY_MIN
+            } else {
+                Duration::ZERO
+            };
+            state
+                .load
+                .record_response_time(now.saturating_duration_since(start).max(minimum), instant_to_ms(now));
         }
     }
 
@@ -320,6 +344,20 @@ impl SelectedEndpoint {
         }
     }
 
+    /// Records that the client has given up without a response. This counts only in a service with backups, because they are idle,
+    /// and so a hang cannot be detected by comparing the endpoints.
+    #[cold]
+    pub(crate) fn record_abandoned_wait(&self) {
+        let has_backups = self.selector.upgrade().is_some_and(|own| own.borrow().plan.priorities.len() > 1);
+        if has_backups && self.since.elapsed() >= ABANDONED_WAIT_MIN {
+            self.endpoint.state.record_unanswered_request(
+                false,
+                self.since_ms,
+                instant_to_ms(Instant::now()),
+            );
+        }
+    }
+
     /// Records a connect failure without counting it towards ejections and circuit breakers. A service with `timeouts.hold` uses
     /// this, because those would outlast a restart.
     pub(crate) fn record_outage(&self, error: &str) {
@@ -354,7 +392,9 @@ impl SelectedEndpoint {
             self.endpoint.breaker_success_counter().retract_success();
         }
         let now = Instant::now();
-        state.record_breaker_failure(service, self.is_probe.take(), instant_to_ms(now));
+        if self.is_probe.get() || !self.is_repetition.get() {
+            state.record_breaker_failure(service, self.is_probe.take(), instant_to_ms(now));
+        }
         self.count_outlier_failure(error, instant_to_ms(now));
         if let Some(start) = self.latency_start.get() {
             // Record a latency of at least the connect timeout, so that the balancer does not favour an

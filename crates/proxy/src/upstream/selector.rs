@@ -213,6 +213,10 @@ impl EndpointSelector {
         self.refresh_if_outdated(now_ms);
         let mut admission = Admission::new(&self.plan, query, self.candidates.are_all_down, now_ms);
         admission.is_behind_queue = is_behind_queue;
+        if self.candidates.are_all_down {
+            // An endpoint that counts as unhealthy may have restarted since its last probe.
+            self.plan.state.request_early_probes(self.endpoints.len(), now_ms);
+        }
         if (query.pinned.is_some() || query.hash.is_some())
             && !(self.candidates.needs_ejected_endpoints && self.plan.traffic.queue.claim_attempt(now_ms))
             && let Some(result) = self.choose_by_affinity(query, &mut admission)

@@ -39,6 +39,7 @@ impl PendingAttempt<'_> {
             && self.pooled.connection().is_some_and(|own| own.was_sent())
         {
             record.mark_sent();
+            self.selected.record_abandoned_wait();
             record.record_failed_endpoint(&self.selected.pool().target.address);
         }
         if self.service.pool.max_requests.is_none()

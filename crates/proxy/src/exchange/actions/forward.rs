@@ -62,6 +62,9 @@ const REFUSED_STREAM_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), D
 /// An endpoint is not blamed for closing a connection on which the client has paused its body for this long.
 const STALLED_UPLOAD_TIME: Duration = Duration::from_secs(1);
 
+/// After this time without a response, the trial of a half-open circuit breaker lets another request pass, because the trial may be a long poll.
+const EXCLUSIVE_TRIAL_TIME: Duration = Duration::from_secs(5);
+
 #[derive(Debug)]
 pub(crate) struct ForwardOptions<'a> {
     /// The hash of the request's key, for `consistent_hash` balancing.
@@ -462,9 +465,10 @@ impl<'a> RetryState<'a> {
         };
         let picked = picked.and_then(|addresses| self.upstream.choose_among(addresses, &query));
         let selected = match picked.unwrap_or_else(|| self.upstream.choose(&query)) {
-            Err(Refusal::Unavailable(_)) if retries.is_some() && !self.tried.is_empty() => {
-                self.upstream.choose(&EndpointQuery { tried: &[], ..query })
-            }
+            Err(Refusal::Unavailable(_)) if retries.is_some() && !self.tried.is_empty() => self
+                .upstream
+                .choose(&EndpointQuery { tried: &[], ..query })
+                .inspect(SelectedEndpoint::mark_as_repetition),
             selected => selected,
         }?;
         self.count_retry();
@@ -716,7 +720,11 @@ async fn send_attempt(
     connection.begin(outgoing);
     let (upload, mut wait) = (options.upload, WaitTimer::default());
     let mut waits_since = selected.selected_at();
+    let mut trial = selected.is_breaker_trial().then(|| Box::pin(tokio::time::sleep(EXCLUSIVE_TRIAL_TIME)));
     let outcome = poll_fn(|cx| {
+        if trial.take_if(|timer| timer.as_mut().poll(cx).is_ready()).is_some() {
+            selected.allow_another_breaker_trial();
+        }
         if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.queue_early_hints(hints)) {
             return Poll::Ready(Some(outcome));
         }
@@ -744,6 +752,7 @@ async fn send_attempt(
         None if upload.is_some_and(Upload::waits_for_client) => ProxyError::RequestTimeout,
         None => {
             if grpc::is_deadline_expired(options.grpc_deadline) {
+                selected.record_abandoned_wait();
                 return AttemptResult::Failed(ProxyError::UpstreamTimeout);
             }
             selected.record_timeout(timeouts.request);
