@@ -1,7 +1,10 @@
 //! `gogate budget`: manages the cluster-wide rate limits (budgets), and shows each node's share and usage.
 
+use std::time::Duration;
+
 use clap::Subcommand;
 use gogate_api::{self as api, internal as operations};
+use gogate_config::format_duration;
 
 use super::{
     CliError, Format,
@@ -109,14 +112,14 @@ fn format_rate(budget: &api::Budget) -> String {
     match budget.per_ms {
         1000 => format!("{}/s", budget.rate),
         60_000 => format!("{}/m", budget.rate),
-        per_ms => format!("{} in {per_ms} ms", budget.rate),
+        per_ms => format!("{} in {}", budget.rate, format_duration(Duration::from_millis(per_ms))),
     }
 }
 
 fn format_rate_or_concurrency(budget: &api::Budget, rate: f64) -> String {
     match budget.in_flight.is_some() {
         true => format!("{rate:.0}"),
-        false if rate < 10.0 => format!("{rate:.1}/s"),
+        false if rate < 10.0 => format!("{:.1}/s", rate.abs()),
         false => format!("{rate:.0}/s"),
     }
 }

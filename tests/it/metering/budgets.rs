@@ -63,6 +63,20 @@ fn count_admitted_by_all_nodes(cluster: &TestCluster, count: usize) -> usize {
 }
 
 #[test]
+fn a_batch_at_one_node_leaves_the_bursts_of_the_other_nodes() {
+    let cluster = TestCluster::start(3);
+    cluster.apply(0, &document_with_budget("{ rate: 3000, per: 2m }"));
+    for node in [0, 1, 2, 0, 1, 2] {
+        assert_eq!(count_admitted(&cluster, node, 100), 100, "node {node}");
+        eventually(SETTLE_TIMEOUT, "the node has measured the end of the batch", || {
+            let (_, budget) = json(cluster.admin(node), "GET", "/v1/budgets/all", "");
+            let is_idle = budget["nodes"].as_array().unwrap().iter().all(|node| node["demand"] == 0.0);
+            if is_idle { Ok(()) } else { Err(budget.to_string()) }
+        });
+    }
+}
+
+#[test]
 fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
     // The rate is low enough for the test client to reach on a busy machine.
     const RATE: usize = 100;

@@ -20,6 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{info, warn};
 
+use super::demand::Demand;
+
 /// Interval between measurements of this node's request rate for each cluster-wide rate limit.
 const DEMAND_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -79,6 +81,8 @@ struct RateLimitUsage {
     limits_concurrency: bool,
     /// The number of admitted and refused requests at the last measurement.
     requests: u64,
+    /// The number of refused requests at the last two measurements, newest first.
+    refused: [u64; 2],
     /// This node's last two measured request rates, newest first, each as a fraction of the cluster-wide
     /// limit.
     parts: [u32; 2],
@@ -179,7 +183,8 @@ impl LeaseKeeper {
                 self.first_leases.wanted.notified().await;
                 continue;
             }
-            let (wanted, held) = self.usage.lock().requested_and_held_shares(&lease, now);
+            let (wanted, held) =
+                self.usage.lock().requested_and_held_shares(&lease, self.leases.node_count(), now);
             self.leases.ask(wanted, held, self.weight).await;
             tokio::select! {
                 () = tokio::time::sleep(DEMAND_SAMPLE_INTERVAL) => {}
@@ -259,6 +264,7 @@ impl RateLimitUsageTable {
                 is_divided: is_first && is_divided_among_nodes(budget),
                 limits_concurrency: budget.budget().in_flight.is_some(),
                 requests: seen.map_or(admitted + refused, |seen| seen.requests),
+                refused: seen.map_or([refused; 2], |seen| seen.refused),
                 parts: seen.map_or([0; 2], |seen| seen.parts),
             }
         };
@@ -270,11 +276,11 @@ impl RateLimitUsageTable {
     }
 
     /// Returns two maps by limit name: the share to request from the leader and, for concurrency limits, the
-    /// share that in-flight requests occupy. The requested share exceeds recent usage by an eighth, so that
-    /// traffic can grow.
+    /// share that in-flight requests occupy.
     fn requested_and_held_shares(
         &mut self,
         lease: &Lease,
+        nodes: u32,
         now: Instant,
     ) -> (SharesByRateLimit, SharesByRateLimit) {
         let time = now.saturating_duration_since(self.measured_at);
@@ -301,11 +307,21 @@ impl RateLimitUsageTable {
                     (None, more) => budget.part_of(more, time),
                 };
                 (seen.requests, seen.parts) = (requests, [part, seen.parts[0]]);
+                seen.refused = [refused, seen.refused[0]];
             }
             let part = seen.parts[0].max(seen.parts[1]);
             // The demand for a limit that is not divided among the nodes is measured only to be reported.
             if seen.is_divided && (part > 0 || lease.needs_all_names) {
-                wanted.insert(budget.name.clone(), part.saturating_add(part / 8));
+                let (credit, size) = budget.stored_requests(now);
+                let demand = Demand {
+                    rates: seen.parts,
+                    // A concurrency limit has no credit from which to serve a batch.
+                    has_refused: refused != seen.refused[1] || seen.limits_concurrency,
+                    share: lease.part(&budget.name),
+                    credit: budget.part_of(credit, DEMAND_SAMPLE_INTERVAL).into(),
+                    is_half_full: credit >= size / 2,
+                };
+                wanted.insert(budget.name.clone(), demand.requested_share(nodes));
             }
         }
         if is_long {

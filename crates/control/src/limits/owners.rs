@@ -20,6 +20,10 @@ use tokio::sync::{mpsc, watch};
 /// them.
 const KEY_USAGE_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The age of the oldest requests in a report, which are those of the interval before the current one, with a margin for the
+/// network. If they were charged on arrival, a client that keeps exactly to its rate would be refused.
+const REPORT_AGE: Duration = Duration::from_millis(250);
+
 /// Maximum number of requests that wait for another node's rate limit decision. Further requests are handled
 /// according to the rate limit's `on_partition` setting.
 pub const OWNER_QUEUE: usize = 4096;
@@ -32,7 +36,7 @@ pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::
         let table = counting.table();
         let Some(budget) = table.cluster_budgets().get(name) else { return Vec::new() };
         let now = Instant::now();
-        spent.iter().map(|(key, requests)| budget.count(*key, *requests, now)).collect()
+        spent.iter().map(|(key, requests)| budget.count_earlier(*key, *requests, REPORT_AGE, now)).collect()
     });
     while in_use.wait_for(|in_use| *in_use).await.is_ok() {
         tokio::time::sleep(KEY_USAGE_REPORT_INTERVAL).await;

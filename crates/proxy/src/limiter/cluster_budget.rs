@@ -144,6 +144,27 @@ impl ClusterBudget {
         self.limiter.update_key_usage(key, now, |used| used.saturating_add(more))
     }
 
+    /// Like [`Self::count`], for requests that were admitted up to `age` before `now`. The bucket has been refilling since.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn count_earlier(&self, key: u64, requests: u32, age: Duration, now: Instant) -> u64 {
+        let more = self.limiter.interval_ns.saturating_mul(u64::from(requests));
+        self.limiter.charge_key_earlier(key, more, age, now)
+    }
+
+    /// Returns the number of requests that this node's bucket of a divided rate limit holds, and the number that it can hold.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stored_requests(&self, now: Instant) -> (u64, u64) {
+        let limiter = &*self.limiter;
+        let (Some(schedule), LimiterUsage::One(spent)) = (&limiter.schedule, &limiter.spent) else {
+            return (0, 0);
+        };
+        let bucket = schedule.load().bucket_snapshot_at(limiter.nanos_since_epoch(now));
+        let credit = bucket.total.saturating_sub(spent.load(Ordering::Relaxed)).min(bucket.refill.burst);
+        (credit / limiter.interval_ns, bucket.refill.burst / limiter.interval_ns)
+    }
+
     /// Raises a key's local token bucket usage to `used`, the usage that was reported for the whole cluster.
     pub fn learn(&self, key: u64, used: u64, now: Instant) {
         self.limiter.update_key_usage(key, now, |own| own.max(used));

@@ -377,6 +377,18 @@ impl Limiter {
         })
     }
 
+    /// Charges `credit` that a key has spent up to `age` ago, and returns the amount that the key has used of its bucket now.
+    fn charge_key_earlier(&self, key: u64, credit: u64, age: Duration, now: Instant) -> u64 {
+        let LimiterUsage::ByKey(keys) = &self.spent else { return 0 };
+        let full = self.whole_bucket_at(self.nanos_since_epoch(now)).total - self.burst_ns;
+        let full_then = full.saturating_sub(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
+        let spent_max = full + self.burst_ns.saturating_mul(BUCKET_OVERDRAFT_FACTOR_MAX).min(1 << 62);
+        keys.update_counter(key, |spent| {
+            let spent = spent.max(full_then).saturating_add(credit).min(spent_max);
+            (Some(spent), spent.saturating_sub(full))
+        })
+    }
+
     fn nanos_since_epoch(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.epoch).as_nanos()).unwrap_or(0)
     }

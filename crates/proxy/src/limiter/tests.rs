@@ -349,3 +349,21 @@ async fn a_restarted_node_gets_its_share_of_a_small_budget_once_the_owner_has_ad
         assert_eq!((0..900).filter(|_| limiter.admits_without_owner(now)).count(), share);
     }
 }
+
+#[test]
+fn late_reports_do_not_refuse_a_client_that_keeps_to_its_rate() {
+    let age = Duration::from_millis(250);
+    let [node, owner] = [(); 2]
+        .map(|()| ClusterBudget::new("slow", None, &Arc::new(Limiter::keyed(per_second_budget(1, 1)))));
+    let LimiterUsage::ByKey(keys) = &node.limiter.spent else { unreachable!() };
+    let (key, at) = (keys.hash("client"), |ms| instant_after_ms(&owner.limiter, ms));
+    for (request, delay_ms) in [200, 100, 200, 200, 100].into_iter().enumerate() {
+        let sent_ms = 1010 * request as u64;
+        assert!(node.limiter.spend("client", at(sent_ms)).allowed, "request {request}");
+        let reported = at(sent_ms + delay_ms);
+        node.learn(key, owner.count_earlier(key, 1, age, reported), reported);
+    }
+    // The reports of several nodes add up, however late they are.
+    let usage = [0; 3].map(|_| owner.count_earlier(key, 1, age, at(60_000)) / 1_000_000);
+    assert_eq!(usage, [750, 1750, 2750]);
+}
