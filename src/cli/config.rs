@@ -140,6 +140,9 @@ pub(super) enum Config {
         /// Roll back to the version before the last change
         #[arg(long, conflicts_with = "version")]
         previous: bool,
+        /// Roll back only if version N is still the last change
+        #[arg(long, value_name = "N")]
+        if_version: Option<u64>,
         /// Show what the rollback would open, without applying it
         #[arg(long)]
         dry_run: bool,
@@ -255,9 +258,10 @@ impl Config {
                 print_version_history(client, output, part.as_deref(), false).await?;
                 Err(CliError::Usage("specify a version: gogate config rollback N, or --previous".into()))
             }
-            Self::Rollback { version, part, change, dry_run, .. } => {
-                print_apply_result(output, &roll_back(client, version, part, &change, dry_run).await?)
-            }
+            Self::Rollback { version, part, change, dry_run, if_version, .. } => print_apply_result(
+                output,
+                &roll_back(client, version, part, &change, dry_run, if_version).await?,
+            ),
         }
     }
 }
@@ -269,13 +273,14 @@ async fn roll_back(
     part: Option<String>,
     change: &ChangeOptions,
     dry_run: bool,
+    if_version: Option<u64>,
 ) -> Result<Value, CliError> {
     let (version, if_version) = match version {
-        Some(version) => (version, None),
+        Some(version) => (version, if_version),
         None => {
             let (previous, last) = previous_version::choose(client, part.as_deref()).await?;
             // After a concurrent change, another version would be the previous one.
-            (previous, Some(last))
+            (previous, if_version.or(Some(last)))
         }
     };
     let [current, old] =

@@ -22,6 +22,15 @@ pub struct FailedPart {
     pub reason: String,
 }
 
+impl FailedPart {
+    pub(crate) fn of_listener(error: &PublishError) -> Self {
+        Self {
+            part: format!("listener {}", error.listener),
+            reason: format!("cannot open {}: {}", error.address, error.reason),
+        }
+    }
+}
+
 /// The reason why this node cannot run a document.
 #[derive(Debug)]
 pub(crate) enum PrepareError {
@@ -79,10 +88,7 @@ pub(crate) fn remove_failed_component(document: &mut Document, failure: &Prepare
         }
         PrepareError::Listener(error) => {
             remove_listener(document, &error.listener);
-            failed(
-                format!("listener {}", error.listener),
-                &format!("cannot open {}: {}", error.address, error.reason),
-            )
+            Some(FailedPart::of_listener(error))
         }
         PrepareError::Compile(
             CompileError::Endpoint { .. } | CompileError::Listener { .. } | CompileError::Expressions(_),

@@ -331,10 +331,21 @@ impl Publisher {
         if let Ok(ready) = &prepared {
             self.first_leases.wait(&ready.table, &self.proxy.table(), true).await;
         }
+        if prepared.as_ref().is_err_and(|failure| self.is_known_listener_failure(failure)) {
+            return self.cluster.ready(staged.version, Ok(()));
+        }
         let prepared =
             prepared.inspect_err(|failure| self.published.refusals.record(staged.version, failure));
         let report = prepared.map(|ready| self.ready = Some(ready)).map_err(|failure| failure.to_string());
         self.cluster.ready(staged.version, report);
+    }
+
+    /// Returns whether a listener fails exactly as it does in the active document, on a node that has peers. Such a node must not block
+    /// the changes of the whole cluster. It runs the next document without that listener too.
+    fn is_known_listener_failure(&self, failure: &PrepareError) -> bool {
+        let PrepareError::Listener(error) = failure else { return false };
+        self.published.failed_parts().contains(&FailedPart::of_listener(error))
+            && self.cluster.status().members.len() > 1
     }
 
     fn preparer(&self, ceiling: Ceiling) -> Preparer<'_> {

@@ -33,5 +33,6 @@ pub(super) async fn choose(client: &Client, part: Option<&str>) -> Result<(u64, 
         previous.at,
         printable(&previous.by)
     );
+    eprintln!("this undoes version {} ({}, by {})", last.version, last.at, printable(&last.by));
     Ok((previous.version, last.version))
 }

@@ -57,12 +57,11 @@ impl TrialOptions {
     /// Follows the trial of an applied change. Progress goes to stderr, so that stdout stays valid JSON or YAML.
     pub(super) async fn follow(self, client: &Client, applied: &Value) -> Result<(), CliError> {
         let api::Applied { version, dry_run, changed, credentials_warning, .. } = parse(applied)?;
-        if dry_run || self.confirm_within.or(self.watch).is_none() {
+        if dry_run {
             return Ok(());
         }
         if !changed {
-            eprintln!("warning: the document was active already, so this command did not put it on trial");
-            return Ok(());
+            return self.follow_earlier_trial(client, version).await;
         }
         if let Some(limit) = self.confirm_within.map(format_duration) {
             let exception = if credentials_warning.is_empty() {
@@ -75,6 +74,26 @@ impl TrialOptions {
             );
         }
         if self.watch.is_some() { follow_watch(client, version).await } else { Ok(()) }
+    }
+
+    /// Handles a document that was active already. An interrupted command may have put its `version` on trial.
+    async fn follow_earlier_trial(self, client: &Client, version: u64) -> Result<(), CliError> {
+        let rollouts = get(client, &Request::new(operations::rollouts::GET, [])).await.unwrap_or_default();
+        match rollouts.trials.iter().find(|trial| trial.version == version) {
+            Some(trial) if self.watch.is_some() && trial.watch_left_ms.is_some() => {
+                return follow_watch(client, version).await;
+            }
+            Some(_) => eprintln!(
+                "warning: version {version} is on trial, and may still be reverted; see `gogate config trials`"
+            ),
+            None if self.confirm_within.or(self.watch).is_some() => {
+                eprintln!(
+                    "warning: the document was active already, so this command did not put it on trial"
+                );
+            }
+            None => {}
+        }
+        Ok(())
     }
 }
 

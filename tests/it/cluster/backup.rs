@@ -81,6 +81,11 @@ fn a_restore_names_the_node_that_lacks_a_file_of_the_document() {
     );
     assert_eq!(old.cli(None, &["cluster", "backup", path_str(&file)]).0, Some(0));
     std::fs::remove_file(&page).unwrap();
+    let (_, preview) = cli(&TestCluster::start(1), &format!("cluster restore {} --dry-run", path_str(&file)));
+    assert!(
+        preview.contains("n1 cannot run the backup's document") && preview.contains("sorry.html"),
+        "{preview}"
+    );
     let (code, _, error) = TestCluster::start(1).cli(None, &["cluster", "restore", path_str(&file)]);
     assert_eq!(code, Some(0), "{error}");
     assert!(error.contains("n1: failed: policy pages") && error.contains("sorry.html"), "{error}");
@@ -180,4 +185,16 @@ fn recovery_from_one_data_directory_requires_confirmation() {
     cluster.wait_until_ready();
     assert_eq!(cluster.instances(0).unwrap().len(), 2);
     assert_eq!(cluster.status(2).unwrap()["nodes"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn a_restore_names_the_lifted_bans_that_it_brings_back() {
+    let cluster = TestCluster::start(1);
+    let file = cluster.dir.path().join("backup");
+    cli(&cluster, "ban add --network 192.0.2.0/24");
+    cli(&cluster, &format!("cluster backup {}", path_str(&file)));
+    let preview = || cli(&cluster, &format!("cluster restore {} --dry-run", path_str(&file))).1;
+    assert!(!preview().contains("bans that were lifted"));
+    cli(&cluster, "ban remove --network 192.0.2.0/24");
+    assert!(preview().contains("bans that were lifted: 192.0.2.0/24"), "{}", preview());
 }

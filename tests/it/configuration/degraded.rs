@@ -111,3 +111,28 @@ fn a_listener_whose_port_is_taken_opens_once_it_is_free() {
         other => Err(format!("{other:?}")),
     });
 }
+
+#[test]
+fn a_node_that_already_lacks_a_listener_does_not_block_changes() {
+    let mut cluster = TestCluster::start(3);
+    let document = |body: &str| {
+        format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\nroutes: [{{ name: a, respond: {{ body: {body} }} }}]"
+        )
+    };
+    cluster.apply(0, &document("old"));
+    cluster.stop(2);
+    let occupier = TcpListener::bind(cluster.web(2)).unwrap();
+    cluster.start_node(2);
+    cluster.await_log(2, &["cannot activate one part"], 1);
+    let response =
+        crate::harness::call(cluster.admin(0), "PUT", "/v1/config", &[], &document("new")).unwrap();
+    assert_ne!(response.status, 409, "{}", response.text());
+    drop(occupier);
+    for node in [0, 2] {
+        eventually(TIMEOUT, "the node runs the change", || match get(cluster.web(node), "/") {
+            Ok(response) if response.text() == "new" => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+}

@@ -204,6 +204,30 @@ fn unmatched_requests_count_only_against_a_change_of_conditions() {
 }
 
 #[test]
+fn requests_that_move_to_a_failing_route_count_against_a_change_of_conditions() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let mut period = |routes: &[(&str, u64, f64)]| {
+        let mut all = TrafficCounts::default();
+        routes.iter().for_each(|(route, total, missing)| {
+            all.add(&traffic(route, &responses(rng, *total, 404, *missing)));
+        });
+        all
+    };
+    let before = period(&[("shop", 120, 0.0), ("blog", 120, 0.0), ("rest", 5, 1.0)]);
+    let own = ["shop".to_owned()];
+    let scope =
+        ChangeScope { routes: Some(own.clone().into()), rematched: own.into(), ..ChangeScope::default() };
+    for (after, jumps) in [
+        (&[("blog", 150, 0.0), ("rest", 155, 1.0)][..], 1),
+        // The requests have moved to a route that serves them, or have stayed while a scanner has arrived.
+        (&[("blog", 300, 0.0), ("rest", 6, 1.0)], 0),
+        (&[("shop", 150, 0.0), ("blog", 150, 0.0), ("rest", 155, 1.0)], 0),
+    ] {
+        assert_eq!(scope.find_jumps(&before, &period(after)).len(), jumps, "{after:?}");
+    }
+}
+
+#[test]
 fn slow_canary_fails_unless_it_is_within_its_limit_or_has_few_requests() {
     let judge = |limit: &str, requests: u64| {
         let mut measured = StepMeasurements {

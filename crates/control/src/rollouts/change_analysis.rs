@@ -224,7 +224,46 @@ impl ChangeScope {
             Some(ErrorJump { route: Some(route.clone()), reason: format!("route `{route}`: {figures}") })
         };
         let lost = lost_requests(&rematched, &before.routing, &after.routing);
-        self.routes_in(after).filter_map(of_route).chain(lost).collect()
+        self.routes_in(after)
+            .filter_map(of_route)
+            .chain(lost)
+            .chain(self.misrouted_requests(&rematched, before, after))
+            .collect()
+    }
+
+    /// Detects that the requests of the `rematched` routes now fail at another route, such as one that catches all requests. That
+    /// route may always have failed, and may belong to another part, so it is compared together with the routes that it replaces.
+    fn misrouted_requests(
+        &self,
+        rematched: &ResponseCounts,
+        before: &TrafficCounts,
+        after: &TrafficCounts,
+    ) -> Option<ErrorJump> {
+        let remaining: ResponseCounts =
+            self.rematched.iter().filter_map(|route| after.routes.get(route.as_str())).sum();
+        let scale = after.routing.total as f64 / before.routing.total.max(1) as f64;
+        let expected = rematched.total as f64 * scale;
+        let lost = expected - remaining.total as f64;
+        if lost <= expected / 2.0 {
+            return None;
+        }
+        after.routes.iter().filter(|(route, _)| !self.rematched.contains(&***route)).find_map(
+            |(route, new)| {
+                let old = before.routes.get(route).copied().unwrap_or_default();
+                // Only a gain of about the lost number of requests suggests that they are the same requests.
+                let gained = new.total as f64 - old.total as f64 * scale;
+                let [old, new]: [ResponseCounts; 2] =
+                    [[rematched, &old], [&remaining, new]].map(|group| group.into_iter().sum());
+                let figures = describe_more_errors(&old, &new)
+                    .filter(|_| (lost / 2.0..=lost * 2.0).contains(&gained))?;
+                Some(ErrorJump {
+                    route: None,
+                    reason: format!(
+                        "the requests of the changed routes now go to route `{route}`: {figures}"
+                    ),
+                })
+            },
+        )
     }
 
     /// Returns whether a watch should last longer, because many of a route's requests have no response yet.
@@ -250,6 +289,9 @@ impl ChangeScope {
             shares.push(format!("unanswered {} → {}", percent(was_unanswered), percent(is_unanswered)));
         }
         let backlog = suspicious_backlog(&ResponseCounts::default(), &new, UNANSWERED_TOLERANCE);
+        shares.extend(
+            (new.total == 0).then(|| "nothing was measured, so check the change yourself".to_owned()),
+        );
         shares.extend(backlog.map(|count| format!("{count} requests still wait for a response")));
         format!("{} requests before, {} after: {}", old.total, new.total, shares.join(", "))
     }

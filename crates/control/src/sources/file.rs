@@ -186,7 +186,7 @@ impl Reload {
                 () = tokio::time::sleep(RETRY_INTERVAL), if outcome == ReloadOutcome::Unsubmitted => why,
                 () = tokio::time::sleep(REJECTED_FILE_RETRY_INTERVAL), if outcome == ReloadOutcome::OutOfMemory => why,
                 () = self.wait_for_next_version(outcome, begun.elapsed()) => "the document changed",
-                () = self.wait_for_revert(), if self.watch && outcome == ReloadOutcome::Settled => "a version was reverted",
+                () = self.wait_for_step_back(), if self.watch && outcome == ReloadOutcome::Settled => "a version was reverted or restored",
                 () = self.wait_until_active(&saved.sha256), if !saved.refused.is_empty() => {
                     saved.refused.clear();
                     "the file was applied elsewhere"
@@ -238,17 +238,20 @@ impl Reload {
         }
     }
 
-    /// Returns the active version if an automatic revert has created it.
-    fn active_revert(&self) -> Option<u64> {
+    /// Returns the active version with its source if an automatic revert or a restore has created it.
+    fn active_step_back(&self) -> Option<(u64, VersionSource)> {
         self.cluster.read(|state| {
             let (active, note) = state.documents().history_with_notes().next_back()?;
-            (note.source == Some(VersionSource::Revert)).then_some(active.version)
+            let source = note
+                .source
+                .filter(|source| matches!(source, VersionSource::Revert | VersionSource::Restore))?;
+            Some((active.version, source))
         })
     }
 
-    async fn wait_for_revert(&self) {
+    async fn wait_for_step_back(&self) {
         let known = self.current_version();
-        while self.active_revert().is_none_or(|version| version == known) {
+        while self.active_step_back().is_none_or(|(version, _)| version == known) {
             tokio::time::sleep(WAITING_PAUSE_MIN).await;
         }
     }
@@ -324,10 +327,14 @@ impl Reload {
             }
             FileAction::Unchanged => {
                 info!(%file, why, "the gateway file has not changed since this node first read or last applied it, so it is not applied; use `gogate config apply` to apply it anyway");
-                if self.active_revert().is_some()
-                    && let Some(waiting) =
-                        self.report_skipped_protections(&content, saved, saved.version, why).await
-                {
+                let waiting = match self.active_step_back() {
+                    Some((_, VersionSource::Restore)) => {
+                        self.report_protections_lost_by_restore(&content, why).await
+                    }
+                    Some(_) => self.report_skipped_protections(&content, saved, saved.version, why).await,
+                    None => None,
+                };
+                if let Some(waiting) = waiting {
                     return waiting;
                 }
                 String::new()
@@ -466,6 +473,26 @@ impl Reload {
         let apply = self.apply_command(content).await;
         let reason = format!(
             "{file} is not applied, because it equals the earlier version {version}, and so {missing}; to apply it, run {apply}"
+        );
+        Some(self.wait_for_operator(reason, current, why))
+    }
+
+    /// Reports a file that has protections which a restored document lacks. Only the operator knows which of the two is newer.
+    async fn report_protections_lost_by_restore(
+        &self,
+        content: &Arc<str>,
+        why: &str,
+    ) -> Option<ReloadOutcome> {
+        let (base, own) = (self.cluster.read(MergeBase::of), content.clone());
+        let current = base.version();
+        let compare = move || proposal::openings_without_file(base.text().render(), own);
+        let missing =
+            Ceiling::Optional.run_blocking(compare).await.ok().filter(|missing| !missing.is_empty())?;
+        let reason = format!(
+            "{} is not applied, because a restore has replaced it, and so {}; if the file is newer than the backup, run {}",
+            self.file.display(),
+            summarize(&missing),
+            self.apply_command(content).await
         );
         Some(self.wait_for_operator(reason, current, why))
     }

@@ -300,6 +300,19 @@ fn a_file_is_reported_if_a_revert_removes_a_protection_that_it_has_adopted() {
 }
 
 #[test]
+fn a_file_is_reported_if_a_restore_brings_back_a_key_that_it_has_replaced() {
+    let (old, _) = start_with_file(&document("keys", &["ada"]));
+    let backup = save(&old, "backup", "");
+    run(&old, 0, &["cluster", "backup", &backup]);
+    let (rebuilt, file) = start_with_file(&document("keys", &["bob"]));
+    run(&rebuilt, 0, &["cluster", "restore", &backup, "--force"]);
+    rebuilt.await_log(0, &["a restore has replaced it", "ada"], 1);
+
+    run(&rebuilt, 0, &["config", "apply", &file]);
+    assert_eq!(["ada", "bob"].map(|key| status(&rebuilt, "/admin", key)), [401, 200]);
+}
+
+#[test]
 fn a_skipped_file_is_reported_if_its_protection_is_not_active() {
     let (cluster, file) = start_with_file(&document("", &["ada"]));
     cluster.apply(0, &document("office", &["ada"]));

@@ -67,3 +67,25 @@ fn a_retained_version_inherits_the_revisions_of_dropped_versions_also_in_a_snaps
         .collect();
     assert_eq!(revisions, [("blog", 2, false), ("busy", 4, false), ("shop", 3, true)]);
 }
+
+#[test]
+fn a_rollback_with_a_version_does_not_undo_a_later_change() {
+    let cluster = TestCluster::start(1);
+    for holders in [&["ada"][..], &["ada", "bob"], &["ada", "bob", "eve"]] {
+        cluster.apply(0, &super::document("keys", holders));
+    }
+    run(&cluster, 1, &["config", "rollback", "--previous", "--if-version", "2"]);
+    assert_eq!(status(&cluster, "/admin", "eve"), 200);
+    let output = run(&cluster, 0, &["config", "rollback", "--previous", "--if-version", "3"]);
+    assert!(output.contains("this undoes version 3"), "{output}");
+}
+
+#[test]
+fn a_repeated_apply_reports_the_trial_of_the_first() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &super::document("keys", &["ada"]));
+    let file = save(&cluster, "next.yaml", &super::document("keys", &["ada", "bob"]));
+    run(&cluster, 0, &["config", "apply", &file, "--confirm-within", "1h"]);
+    let output = run(&cluster, 0, &["config", "apply", &file]);
+    assert!(output.contains("version 2 is on trial"), "{output}");
+}

@@ -201,8 +201,20 @@ async fn preview_restore(
     warnings.extend(
         run_on_blocking_thread("the documents could not be compared", move || simulated.warnings()).await?,
     );
+    warnings.extend(find_failing_nodes(context, backup, deadline).await);
     let (instances, versions) = (backup.instances.len(), backup.versions.len());
     Ok(api::Restored { index, instances, versions, version, kept, warnings, ..api::Restored::default() })
+}
+
+/// Returns a warning for each node that could not run the backup's document. The nodes cannot check a document that needs the
+/// secrets of another cluster.
+async fn find_failing_nodes(context: &Context, backup: &Backup, deadline: Instant) -> Vec<String> {
+    let has_secrets = backup.cluster_uuid == context.cluster.status().cluster_uuid;
+    let newest = backup.versions.last().filter(|newest| has_secrets || !newest.content.contains("${secret:"));
+    let Some(newest) = newest else { return Vec::new() };
+    let results = context.cluster.dry_run(&newest.content, time_left(deadline)).await;
+    let failures = results.into_iter().filter_map(|(member, result)| Some((member.name, result?.err()?)));
+    failures.map(|(node, reason)| format!("{node} cannot run the backup's document: {reason}")).collect()
 }
 
 async fn forecast(context: &Context, backup: &Backup) -> Result<RestoreReport, ApiError> {
@@ -211,7 +223,8 @@ async fn forecast(context: &Context, backup: &Backup) -> Result<RestoreReport, A
 }
 
 async fn list_losses(context: &Context, backup: &Backup) -> Vec<String> {
-    let losses = context.cluster.read(|state| RestoreLosses::read(state, backup));
+    let is_own_backup = backup.cluster_uuid == context.cluster.status().cluster_uuid;
+    let losses = context.cluster.read(|state| RestoreLosses::read(state, backup, is_own_backup));
     let generated = context.published.generated();
     let listed =
         Ceiling::Optional.run_blocking(move || losses.warnings(&generated, Hour::at(wall_clock_ms()))).await;

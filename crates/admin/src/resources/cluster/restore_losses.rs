@@ -23,6 +23,7 @@ pub(super) struct RestoreLosses {
     versions: Tally,
     /// The hour in which the backup was made.
     made_at: Hour,
+    is_own_backup: bool,
 }
 
 fn tally<'a>(names: impl Iterator<Item = &'a str>, retained: impl Iterator<Item = &'a str>) -> Tally {
@@ -43,7 +44,7 @@ fn names_of_entries(document: Option<&Document>) -> [(&'static str, Vec<&str>); 
 }
 
 impl RestoreLosses {
-    pub(super) fn read(state: &State, backup: &Backup) -> Self {
+    pub(super) fn read(state: &State, backup: &Backup, is_own_backup: bool) -> Self {
         // A restore keeps the instances that send heartbeats.
         let permanent = state.registry().iter().filter(|own| own.ttl_ms == 0);
         let sites = state.records().iter(Table::Sites).map(|(name, _)| &**name);
@@ -62,13 +63,14 @@ impl RestoreLosses {
             instances: tally(permanent.map(|own| &*own.id), backup.instances.iter().map(|own| &*own.id)),
             sites: tally(sites, backup.records.iter().filter_map(|write| write.key_in(Table::Sites))),
             made_at: Hour::at(backup.made_at_ms),
+            is_own_backup,
         }
     }
 
     /// Returns one warning for each kind of loss. Call it on a blocking thread.
     pub(super) fn warnings(self, generated: &GeneratedPart, now: Hour) -> Vec<String> {
         let [consumers, keys, usage, quotas, credits, access] = self.of_consumers(now);
-        let (mut warnings, mut entries) = (Vec::new(), Vec::new());
+        let (mut warnings, mut entries) = (Vec::from_iter(self.returning_bans(now)), Vec::new());
         let texts = [self.documents.0.render(), self.documents.1];
         if !texts[0].is_empty() && texts[0] != texts[1] {
             let versions = Versions::new(texts, None);
@@ -103,6 +105,19 @@ impl RestoreLosses {
             ));
         }
         warnings
+    }
+
+    /// Names the bans that were lifted after the backup. A new cluster has lifted none.
+    fn returning_bans(&self, now: Hour) -> Option<String> {
+        let ([live, restored], mut returning) = (&self.catalogs, Tally::default());
+        let active: BTreeSet<_> = live.bans.after(0).map(|(id, _)| id).collect();
+        let lifted =
+            restored.bans.after(0).filter(|(id, ban)| !active.contains(id) && Hour::at(ban.expires_ms) > now);
+        lifted.filter(|_| self.is_own_backup).for_each(|(_, ban)| returning.add(|| ban.target.to_string()));
+        let Tally { count, examples } = returning;
+        (count > 0).then(|| {
+            format!("the restore brings back bans that were lifted: {}", api::list_examples(count, &examples))
+        })
     }
 
     /// Returns the lost consumers, and the lost keys, usage, changes of quotas, credits and access of the other consumers.

@@ -154,3 +154,9 @@ pub(super) fn missing_protections(
     openings.retain(|opening| opening.credential().is_none_or(|own| withdrawn.contains(&own.fingerprint)));
     openings
 }
+
+/// Returns all access that the `active` document allows and the file would not. Call it on a blocking thread.
+pub(super) fn openings_without_file(active: Arc<str>, content: Arc<str>) -> Vec<Opening> {
+    let Ok((merged, _)) = merge_file_into_document(&active, content) else { return Vec::new() };
+    Versions::new([merged, active], None).compare_access(&GeneratedPart::default()).openings
+}
