@@ -22,7 +22,7 @@ pub enum StartError {
     },
     /// The store is damaged; it is left as it is, for inspection.
     #[error(
-        "the store in {path} is damaged: {problem}; it is not used: move it away and restart, and the node copies the data from its peers"
+        "the store in {path} is damaged: {problem}; the whole data directory is not used: move it away and restart, and the node copies the data from its peers"
     )]
     Damaged {
         /// The damaged file or directory.

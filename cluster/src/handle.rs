@@ -9,6 +9,7 @@
 mod backup;
 mod coordination;
 mod proposals;
+mod removed;
 mod reports;
 pub(super) mod subscriptions;
 

@@ -182,7 +182,9 @@ impl ClusterCommand {
                 let id = resolve_node_id(client, &node).await?;
                 remove_member(client, id).await?;
                 let name = if node.parse::<u64>().is_ok() { format!("node {id}") } else { node };
-                eprintln!("{name} is no longer a member; if it still runs, it can be stopped");
+                eprintln!(
+                    "{name} is no longer a member; if it still runs, it can be stopped, and should be, because revocations no longer reach it"
+                );
                 report(output, &json!({ "id": id, "deleted": true }), "")
             }
             Self::ScaleDown { name, replicas } => scale_down(client, output, &name, replicas).await,

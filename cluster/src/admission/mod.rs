@@ -189,6 +189,13 @@ impl NodeAdmission {
             return Ok(*id);
         }
         self.check_not_removed(request)?;
+        // A node that has lost its disk may have formed a second cluster of the same name.
+        if !request.cluster_uuid.is_empty() && request.cluster_uuid != self.profile.identity().cluster_uuid {
+            return Err(JoinError::Retry(format!(
+                "the caller is a member of another cluster named `{}`",
+                self.cluster_name()
+            )));
+        }
         self.check_name_available(request, &membership).await?;
         self.remove_dead_learners(&request.name, &membership).await.map_err(JoinError::Retry)?;
         let mut others = self.pending_joins.collect_batch(membership.nodes.len()).await;

@@ -329,6 +329,10 @@ pub(crate) fn join_request(node_identity: &NodeIdentity) -> v1::JoinRequest {
         format: node_identity.profile.configured.format.into(),
         oldest_format: OLDEST.into(),
         process: node_identity.profile.process,
+        cluster_uuid: node_identity
+            .node()
+            .map(|_| node_identity.profile.identity().cluster_uuid.clone())
+            .unwrap_or_default(),
     }
 }
 

@@ -81,6 +81,18 @@ impl Metering {
 
     /// Returns once the cluster has recorded all requests that were counted before the call. [`Self::run`] must be running.
     pub async fn flush(&self) {
+        if self.cluster.is_removed() {
+            // This node's state never shows the batches as recorded, and no later process could submit them.
+            for usage in self.unconfirmed_batches_with_targets() {
+                if !self.cluster.propose_at_former_members(&self.command_for(usage), CALL_TIMEOUT).await {
+                    tracing::warn!(
+                        "cannot report the last usage of this removed node; these requests are not counted"
+                    );
+                    break;
+                }
+            }
+            return;
+        }
         self.enforcer.close_batch();
         self.report_closed_batches().await;
     }
@@ -120,12 +132,15 @@ impl Metering {
     /// Like [`Self::submit_batch`], but also commits the targets of the tokens if the storage format records them.
     #[doc(hidden)]
     pub async fn submit_with_targets(&self, usage: BatchWithTargets) -> Result<(), ProposeError> {
-        let command = if usage.has_targets() && self.records_targets() {
+        self.cluster.propose(self.command_for(usage), CALL_TIMEOUT).await.map(drop)
+    }
+
+    fn command_for(&self, usage: BatchWithTargets) -> Command {
+        if usage.has_targets() && self.records_targets() {
             Command::RecordUsage(Box::new(usage))
         } else {
             Command::Consumers(usage.batch.into())
-        };
-        self.cluster.propose(command, CALL_TIMEOUT).await.map(drop)
+        }
     }
 
     /// Like [`Self::submit_batch`] for a batch without details.

@@ -171,7 +171,11 @@ impl State {
             Command::Restore { restore, part, step } => self.restore(restore, part, step, now_ms, changes),
             Command::RetireNode { node } => match self.members.retire(node) {
                 Ok(()) => {
-                    self.consumers.forget_node(node);
+                    if self.format() >= crate::format::REMOVED_NODE_USAGE_SINCE {
+                        self.consumers.retain_removed_node(node, |other| self.members.is_retired(other));
+                    } else {
+                        self.consumers.forget_node(node);
+                    }
                     Outcome::Retired { node }
                 }
                 Err(refusal) => Outcome::Refused(refusal),

@@ -20,8 +20,7 @@ pub(super) fn apply(
 ) -> Outcome {
     let settled_document = documents.staged_version().is_none().then(|| documents.current_version());
     let result = match removals {
-        // The sequence numbers of a removed node are discarded, so its repeated reports could not be recognized.
-        _ if change.reporter().is_some_and(|reporter| !members.has(reporter.node)) => {
+        _ if change.reporter().is_some_and(|reporter| !may_report(reporter.node, state, members)) => {
             Err(ConsumerRefusal::UnknownReporter)
         }
         Some(removals) => removals.apply(state, change, settled_document),
@@ -30,10 +29,15 @@ pub(super) fn apply(
     result.map_or_else(|refusal| Outcome::Refused(Refusal::Consumer(refusal)), Outcome::ConsumersChanged)
 }
 
-/// Records a batch with its targets. Like [`apply`], it refuses the batch of a removed node.
+/// Records a batch with its targets. Like [`apply`], it refuses the batch of a forgotten node.
 pub(super) fn record_usage(state: &mut ConsumerState, usage: BatchWithTargets, members: &Members) -> Outcome {
-    if !members.has(usage.batch.report.reporter.node) {
+    if !may_report(usage.batch.report.reporter.node, state, members) {
         return Outcome::Refused(Refusal::Consumer(ConsumerRefusal::UnknownReporter));
     }
     Outcome::ConsumersChanged(state.record_with_targets(usage))
+}
+
+/// Once the sequence numbers of a removed node are discarded, its repeated reports could not be recognized.
+fn may_report(node: u64, state: &ConsumerState, members: &Members) -> bool {
+    members.has(node) || (members.is_retired(node) && state.has_sequences_of(node))
 }

@@ -55,6 +55,9 @@ pub const LEDGER_SINCE: u8 = 8;
 /// The first storage format version that records usage by target.
 pub const TARGET_USAGE_SINCE: u8 = 9;
 
+/// The first storage format version that records the last usage of a removed node.
+pub(crate) const REMOVED_NODE_USAGE_SINCE: u8 = 9;
+
 /// The storage format version in which a cluster writes its log and snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Format(pub(super) u8);

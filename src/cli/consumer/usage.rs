@@ -86,6 +86,7 @@ fn parse_percentage(text: &str) -> Result<u64, &'static str> {
 
 impl UsageOptions {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        self.warn_about_omitted_overage(client).await;
         if let Some(name) = &self.name {
             let call = self.add_selection_to(Request::new(operations::consumers::GET_USAGE, [name]));
             let (usage, value) = fetch(client, &call).await?;
@@ -112,6 +113,20 @@ impl UsageOptions {
         let (all, value) = fetch_pages(client, &call, "consumer").await?;
         all.iter().try_for_each(|usage| self.check_targets(usage))?;
         show(output, &value, || self.table(&all))
+    }
+
+    /// Overage exists only in the periods of a plan's own length, so an export of other periods shows 0.
+    async fn warn_about_omitted_overage(&self, client: &Client) {
+        let Some(per) = &self.per else { return };
+        let plans = fetch(client, &Request::new(operations::consumers::LIST_PLANS, [])).await;
+        for api::Plan { name, quota_per, soft_quota, .. } in plans.map(|(plans, _)| plans).unwrap_or_default()
+        {
+            if soft_quota && quota_per != *per {
+                eprintln!(
+                    "warning: this export lacks the overage of the plan `{name}`: export that plan with --per {quota_per}, of which only 13 earlier periods are stored"
+                );
+            }
+        }
     }
 
     /// Fails if the node is too old for `--by-target`, because an empty table would suggest that nothing was used.

@@ -215,3 +215,36 @@ fn the_overage_stays_with_its_plan_after_a_downgrade() {
         [r#""acme","soft",5,,0,3,false,false,"#, r#""acme","free",0,1,0,0,false,false,"#]
     );
 }
+
+#[test]
+fn a_removed_node_reports_its_usage_when_it_stops() {
+    let mut cluster = TestCluster::start(3);
+    cluster.apply(0, DOCUMENT);
+    let key = new_key(&cluster, "acme", "pro");
+    cli(&cluster, "cluster remove n3");
+    cluster.await_log(2, &["this node was removed"], 1);
+    for _ in 0..20 {
+        assert_eq!(request(cluster.web(2), "/", &key).status, 200);
+    }
+    cluster.stop(2);
+    await_usage(&cluster, "acme", 20);
+}
+
+#[test]
+fn commands_warn_if_a_lower_quota_or_a_longer_period_distorts_the_overage() {
+    let cluster = start();
+    cluster.apply(0, &DOCUMENT.replace("soft_quota: true", "soft_quota: true, quota_per: day"));
+    let key = new_key(&cluster, "acme", "soft");
+    let warnings = |line: &str| cluster.cli(Some(0), &line.split(' ').collect::<Vec<_>>()).2;
+    assert_eq!(warnings("consumer set acme --quota 100"), "");
+    assert_eq!(statuses(&cluster, &key), [200; 5]);
+    await_usage(&cluster, "acme", 5);
+    assert!(
+        warnings("consumer set acme --plan-quota")
+            .contains("3 earlier requests of this period now count as overage")
+    );
+    assert!(
+        warnings("consumer usage --csv --by-plan --per month").contains("export that plan with --per day")
+    );
+    assert_eq!(warnings("consumer usage --csv --by-plan --per day"), "");
+}

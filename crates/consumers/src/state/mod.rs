@@ -400,6 +400,26 @@ impl ConsumerState {
         self.sequences.remove(&node);
     }
 
+    /// Retains the sequence numbers of a node that was just removed, so that it can report its last requests. Of the nodes for which
+    /// `is_removed` holds, only the newest are retained.
+    #[doc(hidden)]
+    pub fn retain_removed_node(&mut self, node: u64, is_removed: impl Fn(u64) -> bool) {
+        const REMOVED_NODES_MAX: usize = 256;
+        let removed = self.sequences.iter().map(|(id, _)| *id).filter(|id| *id != node && is_removed(*id));
+        let removed: Vec<_> = removed.collect();
+        for oldest in removed.iter().rev().skip(REMOVED_NODES_MAX - 1) {
+            self.forget_node(*oldest);
+        }
+        self.sequences.insert(node, self.processes_of(node).into());
+    }
+
+    /// Returns whether the repeated reports of a node can be recognized.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_sequences_of(&self, node: u64) -> bool {
+        self.sequences.get(&node).is_some()
+    }
+
     /// Buffers a chunk of a backup until [`Self::finish_restore`].
     pub fn buffer_restored(&mut self, items: Vec<RestoreItem>) -> Result<(), ConsumerRefusal> {
         let restored = self.restored.get_or_insert_default();
