@@ -144,3 +144,17 @@ fn a_purge_finds_the_url_that_clients_request_from_a_trusted_proxy() {
     assert_eq!(client.response().text(), "old");
     assert_eq!(site.get("/g", "X-Forwarded-Host: www.test").text(), "new");
 }
+
+#[test]
+fn reordering_the_hosts_of_a_route_keeps_its_responses() {
+    let site = CachedSite::start("cache: {}");
+    let publish = |hosts: &str| {
+        let route = format!("name: app, match: {{ host: [{hosts}] }},");
+        site.gateway
+            .publish(&yaml(&cache_document(site.service.address, "cache: {}").replace("name: app,", &route)));
+    };
+    publish("shop.test, other.test");
+    site.prime("/", "", FRESH);
+    publish("other.test, shop.test");
+    assert_eq!(site.get("/", "").text(), "old");
+}
