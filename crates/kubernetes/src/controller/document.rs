@@ -173,7 +173,18 @@ impl<'a> DocumentSync<'a> {
     /// Fails if the active part has protected routes from objects that the controller has never been allowed to read. Without these
     /// routes, their requests would go on to routes with less protection.
     fn check_unreadable_kinds(&self) -> Result<(), String> {
-        let mut kinds = self.gateway.rejections.active.protecting_kinds.iter();
+        let active = &self.gateway.rejections.active;
+        let mut shielding = active.shielding_namespaces.iter();
+        if let Some((kind, namespace)) =
+            shielding.find(|(kind, namespace)| self.context.store.is_unread_in(*kind, namespace))
+        {
+            return Err(format!(
+                "the namespace {namespace} shares a host with another one; grant the controller `list` and `watch` on the kind {} there, \
+                 or remove the namespace from --watch-namespaces",
+                kind.name()
+            ));
+        }
+        let mut kinds = active.protecting_kinds.iter();
         kinds.find(|kind| self.context.store.lacks_only(**kind)).map_or(Ok(()), |kind| {
             Err(format!(
                 "a protected route belongs to a {}; grant the controller `list` and `watch` on that kind",
@@ -223,6 +234,11 @@ impl<'a> DocumentSync<'a> {
                 let builder = PartBuilder::new(&snapshot, self.settings, shared_policies, rejections, None);
                 inherited.0.retain(|_, (kind, _)| store.may_lack_objects(*kind));
                 inherited.restore(&mut translation.part, builder);
+            }
+            // If the controller watches all namespaces, it does not start without the permission for this kind.
+            if !self.context.namespaces.is_empty() && !store.snapshot.borrow().backend_tls_policies.is_empty()
+            {
+                translation.part.mark_protection_by(Kind::BackendTlsPolicy);
             }
             if self.format < 8 {
                 translation

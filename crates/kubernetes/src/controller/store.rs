@@ -118,6 +118,12 @@ impl Store {
         of_kind.any(|scope| !unread.contains(&Scope { kind: Kind::HttpRoute, ..scope.clone() }))
     }
 
+    /// Returns whether a namespace exists, but its objects of `kind` could never be listed.
+    pub fn is_unread_in(&self, kind: Kind, namespace: &str) -> bool {
+        let scope = Scope { kind, namespace: Some(namespace.to_owned()), name: None };
+        self.unread.borrow().contains(&scope) && self.has_namespace(namespace)
+    }
+
     /// Continues without the updates of a scope. Its known objects are retained unless their namespace was deleted.
     pub fn skip_forbidden(&self, scope: &Scope) {
         if self.incomplete_lists.borrow().contains(scope) {

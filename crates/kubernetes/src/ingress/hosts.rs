@@ -42,10 +42,11 @@ pub(super) struct Member<'a> {
 }
 
 impl Member<'_> {
-    /// Returns whether the Ingress only answers ACME challenges on this host, as those of cert-manager do.
+    /// Returns whether the Ingress only answers ACME challenges on this host, as those of cert-manager do. cert-manager can also
+    /// add such a rule to an application's Ingress.
     pub fn is_solver(&self) -> bool {
         let spec = &self.ingress.object.spec;
-        spec.tls.is_none()
+        (spec.tls.is_none() || spec.rules.as_ref().is_some_and(|rules| rules.len() > 1))
             && spec.default_backend.is_none()
             && !self.paths.is_empty()
             && self.paths.iter().all(|path| path.path.as_deref().is_some_and(is_acme_challenge))
@@ -212,9 +213,7 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
     }
     let mut names = ingress.object.spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref());
     // The solver of a certificate for a derived host joins that host, instead of replacing it.
-    let is_own_solver =
-        |member: &Member<'_>| member.is_solver() && member.ingress.namespace() == ingress.namespace();
-    let yields = |member: &Member<'_>| is_own_solver(member) || !member.ingress.may_affect(ingress);
+    let yields = |member: &Member<'_>| member.is_solver() || !member.ingress.may_affect(ingress);
     let mut derive = |name: String, from: &str, is_redirect: bool| {
         let Some(origin) = hosts.get(from) else { return };
         let annotation = if is_redirect { "from-to-www-redirect" } else { "server-alias" };
@@ -228,7 +227,8 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
         } else if hosts.get(&name).is_none_or(|host| host.members.iter().all(yields)) {
             let mut derived = Host { name: name.clone(), is_redirect, ..origin.clone() };
             let replaced = hosts.remove(&name).unwrap_or_default();
-            let (solvers, rivals): (Vec<_>, Vec<_>) = replaced.members.into_iter().partition(is_own_solver);
+            let (solvers, rivals): (Vec<_>, Vec<_>) =
+                replaced.members.into_iter().partition(Member::is_solver);
             derived.members.extend(solvers);
             hosts.insert(name.clone(), derived);
             for rival in rivals.iter().chain(&replaced.canaries) {

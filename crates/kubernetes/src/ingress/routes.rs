@@ -15,7 +15,7 @@ use super::{
     paths::{self, Location, OlderPaths},
     policies::RouteSettings,
     rewrite,
-    snippets::{EXACT_PATH_PRIORITY, SERVER_RESPONSE_PRIORITY},
+    snippets::{CHALLENGE_PRIORITY, EXACT_PATH_PRIORITY, SERVER_RESPONSE_PRIORITY},
     tls::{ClientAuth, HostTls},
 };
 use crate::part::{
@@ -208,11 +208,15 @@ impl<'a> HostRoutes<'a, '_> {
         let action = self.action(ingress, location, settings);
         let failure = action.as_ref().err().cloned();
         let mut route = action.ok().filter(|_| !is_denied).unwrap_or_else(|| fixed_response(DENIED_STATUS));
-        // In nginx, an exact path precedes the snippets' locations. A challenge must do so on a host with expressions too.
+        // In nginx, an exact path precedes the snippets' locations. A challenge also precedes their redirects.
         let precedes_snippets = !self.snippet_matches.is_empty()
             && (is_challenge || exact_path(location.path.text).as_ref() == Ok(conditions));
         route.r#match = Some(MatchSpec {
-            priority: precedes_snippets.then_some(EXACT_PATH_PRIORITY),
+            priority: precedes_snippets.then_some(if is_challenge {
+                CHALLENGE_PRIORITY
+            } else {
+                EXACT_PATH_PRIORITY
+            }),
             ..conditions.clone()
         });
         route.policies.extend(settings.https_redirect.clone().filter(|_| !is_challenge));
@@ -320,7 +324,7 @@ impl<'a> HostRoutes<'a, '_> {
         } = conditions;
         let identity = (listeners, host, path, path_prefix, path_regex, headers, headers_regex, cookies);
         let kind = match *priority {
-            None | Some(EXACT_PATH_PRIORITY) => "ingress".to_owned(),
+            None | Some(EXACT_PATH_PRIORITY | CHALLENGE_PRIORITY) => "ingress".to_owned(),
             // Several rewrites and locations can have the same expression.
             Some(priority) if priority > SERVER_RESPONSE_PRIORITY as u64 => format!("rewrite-{priority}"),
             Some(_) => "snippet".to_owned(),

@@ -17,6 +17,7 @@ const LOCATIONS_MAX: usize = 64;
 
 // The route with the highest priority wins. These priorities reproduce the order in which nginx handles a request: the server's
 // `rewrite` and `return` first, then exact paths, then prefixes with `^~`, then expressions as they are written, and then the longest prefix.
+pub(super) const CHALLENGE_PRIORITY: u64 = FIRST_REWRITE_PRIORITY as u64 + 1;
 const FIRST_REWRITE_PRIORITY: usize = SERVER_RESPONSE_PRIORITY + LOCATIONS_MAX;
 pub(super) const SERVER_RESPONSE_PRIORITY: usize = 4000;
 const EXACT_LOCATION_PRIORITY: usize = 3999;

@@ -153,3 +153,32 @@ fn a_solver_neither_hides_a_wildcard_nor_owns_its_host() {
     cluster.ingress("shop/app", "Prefix app.shop.test/ old", &[("server-alias", "alias.test")]);
     assert_eq!(cluster.targets([challenge, "app.shop.test/", "alias.test/"]), ["new", "old", "old"]);
 }
+
+#[test]
+fn a_challenge_for_an_alias_works_in_another_namespace_and_in_the_ingress_itself() {
+    let challenge = "alias.test/.well-known/acme-challenge/token";
+    let solver = manifest(&format!("Exact {challenge} new"), &[]);
+    let mut application = manifest("Prefix shop.test/ old", &[("server-alias", "alias.test")]);
+    application["spec"]["tls"] = json!([{ "secretName": "tls" }]);
+    let mut edited = application.clone();
+    edited["spec"]["rules"].as_array_mut().unwrap().push(solver["spec"]["rules"][0].clone());
+    for objects in [vec![("rival/solver", solver), ("shop/web", application)], vec![("shop/web", edited)]] {
+        let mut cluster = cluster();
+        cluster.add(Kind::Service, "rival/new", "spec: { ports: [{ port: 80 }] }");
+        for (name, object) in &objects {
+            cluster.add(Kind::Ingress, name, &object.to_string());
+        }
+        assert_eq!(cluster.targets([challenge, "alias.test/"]), ["new", "old"]);
+    }
+}
+
+#[test]
+fn a_challenge_precedes_the_redirect_of_a_server_snippet() {
+    let challenge = "shop.test/.well-known/acme-challenge/token";
+    for snippet in ["return 301 https://example.com/;", "rewrite ^/(.*)$ https://example.com/$1 permanent;"] {
+        let mut cluster = cluster();
+        cluster.ingress("shop/web", "Prefix shop.test/ old", &[("server-snippet", snippet)]);
+        cluster.ingress("shop/solver", &format!("Exact {challenge} new"), &[]);
+        assert_eq!(cluster.targets([challenge]), ["new"], "{snippet}");
+    }
+}

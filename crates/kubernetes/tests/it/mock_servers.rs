@@ -20,6 +20,8 @@ pub struct MockState {
     pub objects: BTreeMap<&'static str, Vec<Value>>,
     /// The plural names of the kinds for which requests receive 403.
     pub forbidden: BTreeSet<&'static str>,
+    /// A namespace in which all requests receive 403.
+    pub forbidden_namespace: Option<&'static str>,
     /// The version of the gateway document.
     pub version: u64,
     /// Every part that a controller has applied, in order.
@@ -77,6 +79,10 @@ impl MockServers {
     }
 
     pub fn start_controller(&self) -> Controller {
+        self.start_controller_with(&[])
+    }
+
+    pub fn start_controller_with(&self, arguments: &[&str]) -> Controller {
         let (url, mut kubeconfig) = (format!("http://{}", self.address), NamedTempFile::new().unwrap());
         let content = json!({
             "clusters": [{ "name": "mock", "cluster": { "server": url } }],
@@ -87,6 +93,7 @@ impl MockServers {
         write!(kubeconfig, "{content}").unwrap();
         let mut process = Command::new(env!("CARGO_BIN_EXE_gogate-kubernetes"))
             .args(["--admin", &url])
+            .args(arguments)
             .env_clear()
             .env("KUBECONFIG", kubeconfig.path())
             .stderr(Stdio::piped())
@@ -144,13 +151,17 @@ impl MockState {
             )
         };
         let kind = path.rsplit('/').next().unwrap();
+        let namespace = path.split_once("/namespaces/").and_then(|(_, rest)| rest.split('/').next());
         match method {
             _ if self.forbidden.contains(kind) => failure(403, "Forbidden"),
+            _ if namespace.is_some() && namespace == self.forbidden_namespace => failure(403, "Forbidden"),
             "GET" if path.contains("/leases/") => failure(404, "NotFound"),
             "GET" => {
                 let name = query.split_once("metadata.name%3D").and_then(|(_, rest)| rest.split('&').next());
-                let is_selected =
-                    |object: &&Value| name.is_none_or(|name| object["metadata"]["name"] == name);
+                let is_selected = |object: &&Value| {
+                    name.is_none_or(|name| object["metadata"]["name"] == name)
+                        && namespace.is_none_or(|namespace| object["metadata"]["namespace"] == namespace)
+                };
                 let items: Vec<_> =
                     self.objects.get(kind).into_iter().flatten().filter(is_selected).collect();
                 (200, json!({ "metadata": { "resourceVersion": "1" }, "items": items }))

@@ -28,6 +28,11 @@
 - { apiGroups: [""], resources: [services], verbs: [list, watch, create, patch, delete] }
 {{- end }}
 
+{{/* The rule for the default certificate, if its namespace is not watched. */}}
+{{- define "gogate.controller.defaultCertificateRules" -}}
+- { apiGroups: [""], resources: [secrets], resourceNames: [{{ base .Values.controller.ingress.defaultCertificate | quote }}], verbs: [list] }
+{{- end }}
+
 {{- if include "gogate.controller.enabled" . }}
 {{- $name := include "gogate.controller.name" . }}
 {{- $qualified := include "gogate.controller.qualifiedName" . }}
@@ -35,6 +40,10 @@
 {{- $roles = append $roles (dict "kind" "Role" "name" $name "namespace" .Release.Namespace "rules" "gogate.controller.releaseRules") }}
 {{- range .Values.controller.watchNamespaces }}
 {{- $roles = append $roles (dict "kind" "Role" "name" $qualified "namespace" . "rules" "gogate.controller.watchRules") }}
+{{- end }}
+{{- $certificate := .Values.controller.ingress.defaultCertificate }}
+{{- if and $certificate .Values.controller.watchNamespaces (not (has (dir $certificate) .Values.controller.watchNamespaces)) }}
+{{- $roles = append $roles (dict "kind" "Role" "name" (printf "%s-certificate" $qualified) "namespace" (dir $certificate) "rules" "gogate.controller.defaultCertificateRules") }}
 {{- end }}
 apiVersion: v1
 kind: ServiceAccount
