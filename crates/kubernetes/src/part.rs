@@ -19,6 +19,7 @@ mod patch;
 mod rejections;
 mod route_list;
 mod secrets;
+pub(crate) mod sources;
 mod units;
 
 pub(crate) use active::ActiveDocument;

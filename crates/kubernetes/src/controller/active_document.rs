@@ -10,7 +10,8 @@ use gogate_config::{
 use crate::{
     part::{
         ActiveDocument, InheritedSplits,
-        names::{PREFIX, protection_marker, source_of_route},
+        names::{PREFIX, protection_marker},
+        sources::SOURCES_PREFIX,
     },
     resources::Kind,
 };
@@ -19,6 +20,15 @@ use crate::{
 pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     let (mut shared_policies, mut active) = (BTreeSet::new(), ActiveDocument::default());
     for (name, policy) in section(root, "policies") {
+        if let Some((namespace, edit)) =
+            name.strip_prefix(SOURCES_PREFIX).zip(child(policy, "request_headers"))
+        {
+            let is_listed =
+                |kind: &&Kind| items(edit, "remove").iter().any(|own| own.scalar_text() == Some(kind.name()));
+            active
+                .sources
+                .extend(Kind::ALL.iter().filter(is_listed).map(|kind| (*kind, namespace.to_owned())));
+        }
         if text(policy, "shared").is_some_and(|flag| flag.eq_ignore_ascii_case("true")) {
             shared_policies.insert(name.to_owned());
             active.buffering_policies.extend(child(policy, "buffer").map(|_| name.to_owned()));
@@ -39,32 +49,8 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     }
     let is_marked =
         |kind: &Kind| child(root, "policies").and_then(|all| child(all, &protection_marker(*kind))).is_some();
-    active.protecting_kinds =
-        [Kind::GrpcRoute, Kind::ListenerSet, Kind::BackendTlsPolicy].into_iter().filter(is_marked).collect();
-    active.shielding_namespaces = shielding_namespaces(root);
+    active.protecting_kinds = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().filter(is_marked).collect();
     (shared_policies, active)
-}
-
-/// Returns the namespaces, each with a kind of its objects, whose requests could reach another namespace without these objects.
-fn shielding_namespaces(root: &Node) -> BTreeSet<(Kind, String)> {
-    let mut sources_by_host = HashMap::<&str, BTreeSet<(Kind, &str)>>::new();
-    for route in items(root, "routes") {
-        let Some(source) = text(route, "name").and_then(source_of_route) else { continue };
-        let host = child(route, "match").and_then(|conditions| text(conditions, "host"));
-        sources_by_host.entry(host.unwrap_or_default()).or_default().insert(source);
-    }
-    let mut shielding = BTreeSet::new();
-    for (host, sources) in &sources_by_host {
-        let wildcards = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
-        let wider = wildcards.chain([String::new()]).filter_map(|name| sources_by_host.get(name.as_str()));
-        let receivers = wider.chain([sources]).flatten();
-        for &(kind, namespace) in sources {
-            if receivers.clone().any(|(_, other)| *other != namespace) {
-                shielding.insert((kind, namespace.to_owned()));
-            }
-        }
-    }
-    shielding
 }
 
 pub(super) fn stream_splits(root: &Node) -> InheritedSplits {

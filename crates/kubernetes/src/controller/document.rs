@@ -170,16 +170,15 @@ impl<'a> DocumentSync<'a> {
         Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
     }
 
-    /// Fails if the active part has protected routes from objects that the controller has never been allowed to read. Without these
-    /// routes, their requests would go on to routes with less protection.
+    /// Fails if the active part depends on objects that the controller has never been allowed to read. Without these objects,
+    /// their requests would fail, or go on to routes with less protection.
     fn check_unreadable_kinds(&self) -> Result<(), String> {
         let active = &self.gateway.rejections.active;
-        let mut shielding = active.shielding_namespaces.iter();
-        if let Some((kind, namespace)) =
-            shielding.find(|(kind, namespace)| self.context.store.is_unread_in(*kind, namespace))
-        {
+        let is_unread =
+            |(kind, namespace): &&(Kind, String)| self.context.store.is_unread_in(*kind, namespace);
+        if let Some((kind, namespace)) = active.sources.iter().find(is_unread) {
             return Err(format!(
-                "the namespace {namespace} shares a host with another one; grant the controller `list` and `watch` on the kind {} there, \
+                "the namespace {namespace} had objects of the kind {}; grant the controller `list` and `watch` on that kind there, \
                  or remove the namespace from --watch-namespaces",
                 kind.name()
             ));
@@ -235,10 +234,9 @@ impl<'a> DocumentSync<'a> {
                 inherited.0.retain(|_, (kind, _)| store.may_lack_objects(*kind));
                 inherited.restore(&mut translation.part, builder);
             }
-            // If the controller watches all namespaces, it does not start without the permission for this kind.
-            if !self.context.namespaces.is_empty() && !store.snapshot.borrow().backend_tls_policies.is_empty()
-            {
-                translation.part.mark_protection_by(Kind::BackendTlsPolicy);
+            // A controller that watches all namespaces does not start without its permissions.
+            if !self.context.namespaces.is_empty() {
+                translation.part.record_sources(&store.snapshot.borrow(), &self.context.namespaces);
             }
             if self.format < 8 {
                 translation

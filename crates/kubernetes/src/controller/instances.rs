@@ -14,7 +14,7 @@ use super::{
     admin::{AdminApi, InstanceSets, RefusalCause},
     watches::{RETRY_DELAY, WatchContext},
 };
-use crate::resources::endpoints::EndpointSource;
+use crate::resources::{Kind, endpoints::EndpointSource};
 
 const CONCURRENT_CALLS: usize = 32;
 const REFUSED_SET_DELAY: Duration = Duration::from_secs(2);
@@ -98,7 +98,12 @@ impl<'a> InstanceSync<'a> {
     ) -> Result<(), Error> {
         let State { sources, stored, pending } = state;
         let endpoints = |source| self.context.store.snapshot.borrow().zoned_endpoints(source);
-        for (name, source) in sources.iter().filter(|(name, source)| may_differ(name, source)) {
+        let is_known = |source: &EndpointSource| {
+            !self.context.store.is_unread_in(Kind::EndpointSlice, &source.service.namespace)
+        };
+        for (name, source) in
+            sources.iter().filter(|(name, source)| may_differ(name, source) && is_known(source))
+        {
             if !endpoints(source).iter().eq(stored.get(name).into_iter().flatten()) {
                 pending.insert(name.clone());
             }

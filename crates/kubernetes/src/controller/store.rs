@@ -118,10 +118,18 @@ impl Store {
         of_kind.any(|scope| !unread.contains(&Scope { kind: Kind::HttpRoute, ..scope.clone() }))
     }
 
-    /// Returns whether a namespace exists, but its objects of `kind` could never be listed.
+    /// Returns whether the objects of `kind` could never be listed in a namespace that is neither deleted nor being deleted.
     pub fn is_unread_in(&self, kind: Kind, namespace: &str) -> bool {
-        let scope = Scope { kind, namespace: Some(namespace.to_owned()), name: None };
-        self.unread.borrow().contains(&scope) && self.has_namespace(namespace)
+        let unread = self.unread.borrow();
+        let id = || ObjectId { kind: Kind::Namespace, name: QualifiedName::new("", namespace) };
+        !unread.is_empty()
+            && unread.contains(&Scope { kind, namespace: Some(namespace.to_owned()), name: None })
+            && self
+                .snapshot
+                .borrow()
+                .statuses
+                .get(&id())
+                .is_some_and(|own| own.status["phase"] != "Terminating")
     }
 
     /// Continues without the updates of a scope. Its known objects are retained unless their namespace was deleted.

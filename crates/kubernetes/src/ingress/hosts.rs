@@ -46,8 +46,8 @@ impl Member<'_> {
     /// add such a rule to an application's Ingress.
     pub fn is_solver(&self) -> bool {
         let spec = &self.ingress.object.spec;
-        (spec.tls.is_none() || spec.rules.as_ref().is_some_and(|rules| rules.len() > 1))
-            && spec.default_backend.is_none()
+        let has_other_rules = spec.rules.as_ref().is_some_and(|rules| rules.len() > 1);
+        (has_other_rules || spec.tls.is_none() && spec.default_backend.is_none())
             && !self.paths.is_empty()
             && self.paths.iter().all(|path| path.path.as_deref().is_some_and(is_acme_challenge))
     }

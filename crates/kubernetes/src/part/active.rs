@@ -19,10 +19,10 @@ pub(crate) struct ActiveDocument {
     pub key_pairs: BTreeSet<String>,
     /// The name of each of these secrets with each host for which it was served when the document was read.
     pub served_hosts: HashSet<(String, String)>,
-    /// The kinds on which protected routes depended when the document was read.
+    /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
-    /// The kinds and namespaces whose routes kept requests from another namespace's routes when the document was read.
-    pub shielding_namespaces: BTreeSet<(Kind, String)>,
+    /// The kinds of which each watched namespace had objects when the document was read.
+    pub sources: Vec<(Kind, String)>,
 }
 
 impl ActiveDocument {

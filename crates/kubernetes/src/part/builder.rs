@@ -10,7 +10,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 
 use super::{
     cache::TranslationCache,
-    names::entry_name,
+    names::{entry_name, protection_marker},
     output::{OwnedRoute, Part, StreamOwner},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
@@ -126,8 +126,11 @@ impl<'a> PartBuilder<'a> {
         Ok(name)
     }
 
+    /// Records in the document that a protected route depends on objects of `kind`. The record is a policy that no route uses. A
+    /// restarted controller that may not read this kind finds the policy, and so does not remove the route.
     pub fn mark_protection_by(&mut self, kind: Kind) {
-        self.part.mark_protection_by(kind);
+        let policy = PolicySpec { https_only: Some(true), ..PolicySpec::default() };
+        self.part.document.policies.insert(protection_marker(kind), policy);
     }
 
     /// Adds a budget and returns its name. Equal budgets with the same label share one limit.

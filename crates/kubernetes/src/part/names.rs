@@ -25,15 +25,6 @@ pub(crate) fn entry_name(label: &str, content: &impl Debug) -> String {
     format!("{PREFIX}{readable}.{}", short_hash(&(label, content)))
 }
 
-/// Returns the kind and the namespace of the object for which a route was named. A GRPCRoute counts as an HTTPRoute.
-pub(crate) fn source_of_route(name: &str) -> Option<(Kind, &str)> {
-    let (first, rest) = name.strip_prefix(PREFIX)?.split_once('.')?;
-    // The routes that belong to no namespace have only one word before their hash.
-    let (second, _) = rest.split_once('.')?;
-    let is_of_ingress = ["ingress", "snippet"].contains(&first) || first.starts_with("rewrite-");
-    Some(if is_of_ingress { (Kind::Ingress, second) } else { (Kind::HttpRoute, first) })
-}
-
 /// Returns the name of the policy that a part has while objects of `kind` protect some of its requests.
 pub(crate) fn protection_marker(kind: Kind) -> String {
     format!("{PREFIX}protected-by-{}", kind.name())

@@ -5,10 +5,9 @@ use std::{
     sync::Arc,
 };
 
-use gogate_config::spec::{DocumentSpec, PolicySpec, RouteSpec};
+use gogate_config::spec::{DocumentSpec, RouteSpec};
 
-use super::names::protection_marker;
-use crate::resources::{Kind, ObjectId, endpoints::EndpointSource, object::Owner};
+use crate::resources::{ObjectId, endpoints::EndpointSource, object::Owner};
 
 /// Everything that the controller stores in the gogate cluster.
 #[derive(Default, PartialEq)]
@@ -35,13 +34,6 @@ pub struct Part {
 }
 
 impl Part {
-    /// Records in the document that a protected route depends on objects of `kind`. The record is a policy that no route uses. A
-    /// restarted controller that may not read this kind finds the policy, and so does not remove the route.
-    pub(crate) fn mark_protection_by(&mut self, kind: Kind) {
-        let policy = PolicySpec { https_only: Some(true), ..PolicySpec::default() };
-        self.document.policies.insert(protection_marker(kind), policy);
-    }
-
     /// Returns a copy of the document that has the routes.
     pub(crate) fn complete_document(&self) -> DocumentSpec {
         DocumentSpec { routes: self.copy_routes(), ..self.document.clone() }

@@ -160,6 +160,7 @@ fn a_challenge_for_an_alias_works_in_another_namespace_and_in_the_ingress_itself
     let solver = manifest(&format!("Exact {challenge} new"), &[]);
     let mut application = manifest("Prefix shop.test/ old", &[("server-alias", "alias.test")]);
     application["spec"]["tls"] = json!([{ "secretName": "tls" }]);
+    application["spec"]["defaultBackend"] = crate::ingress::fixture::backend("new");
     let mut edited = application.clone();
     edited["spec"]["rules"].as_array_mut().unwrap().push(solver["spec"]["rules"][0].clone());
     for objects in [vec![("rival/solver", solver), ("shop/web", application)], vec![("shop/web", edited)]] {

@@ -196,7 +196,7 @@ impl MockState {
             }
             ("GET", "/v1/services") => (200, json!([])),
             ("GET", _) => self.parts.last().map_or((404, json!({})), |part| (200, part.clone())),
-            ("PUT", "/v1/config/parts/kubernetes") => {
+            ("PUT" | "DELETE", "/v1/config/parts/kubernetes") => {
                 self.parts.push(body);
                 self.version += 1;
                 (200, json!({ "version": self.version, "changed": true }))

@@ -2,10 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    ingress::fixture::manifest,
-    mock_servers::{MockServers, MockState},
-};
+use crate::mock_servers::{MockServers, MockState};
 
 fn set_object(state: &mut MockState, kind: &'static str, yaml: &str) {
     let mut object: Value = serde_saphyr::from_str(yaml).unwrap();
@@ -169,38 +166,39 @@ fn a_missing_permission_for_an_unused_kind_does_not_keep_a_deleted_protected_rou
 }
 
 #[test]
-fn a_restart_without_the_permissions_for_a_namespace_does_not_give_its_hosts_to_another_one() {
-    for (other_host, is_shared) in [("*.shop.test", true), ("admin.shop.test", true), ("blog.test", false)] {
-        let servers = MockServers::start();
-        servers.update(|state| {
-            let class = "metadata: { name: gogate }\nspec: { controller: gogate.dev/ingress-controller }";
-            set_object(state, "ingressclasses", class);
-            for (namespace, url) in
-                [("shop", "admin.shop.test/".to_owned()), ("blog", format!("{other_host}/blog"))]
-            {
-                let mut ingress = manifest(&format!("Prefix {url} web"), &[]);
-                ingress["metadata"] = json!({ "name": "web", "namespace": namespace });
-                ingress["spec"]["ingressClassName"] = json!("gogate");
-                state.objects.entry("ingresses").or_default().push(ingress);
-                state
-                    .objects
-                    .entry("namespaces")
-                    .or_default()
-                    .push(json!({ "metadata": { "name": namespace } }));
-            }
-        });
-        let has_shop = |state: &MockState| {
-            state.parts.last().is_some_and(|part| part.to_string().contains("ingress.shop.web"))
-        };
-        let arguments = ["--watch-namespaces", "shop,blog"];
-        let controller = servers.start_controller_with(&arguments);
-        servers.wait_until(has_shop);
-        drop(controller);
-        servers.update(|state| state.forbidden_namespace = Some("shop"));
-        let _controller = servers.start_controller_with(&arguments);
-        servers.wait_until(|state| {
-            !has_shop(state) || state.log.iter().any(|line| line.contains("shop shares a host"))
-        });
-        assert_eq!(servers.update(|state| has_shop(state)), is_shared, "{other_host}");
-    }
+fn a_restart_without_the_permissions_for_a_namespace_keeps_its_routes_until_it_is_deleted() {
+    let servers = servers_with_udp_route();
+    let arguments = ["--watch-namespaces", "shop"];
+    let controller = servers.start_controller_with(&arguments);
+    let is_served = |state: &MockState| state.parts.last().and_then(forwarded_service).is_some();
+    servers.wait_until(is_served);
+    drop(controller);
+    servers.update(|state| state.forbidden_namespace = Some("shop"));
+    let controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| state.log.iter().any(|line| line.contains("shop had objects of the kind")));
+    assert!(servers.update(|state| is_served(state)));
+
+    drop(controller);
+    servers.update(|state| {
+        set_object(state, "namespaces", "metadata: { name: shop }\nstatus: { phase: Terminating }");
+    });
+    let _controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| !is_served(state));
+}
+
+#[test]
+fn a_restart_without_the_permission_for_endpoint_slices_keeps_the_instances() {
+    let servers = servers_with_udp_route();
+    let arguments = ["--watch-namespaces", "shop"];
+    let controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    let instances = servers.update(|state| {
+        state.forbidden.insert("endpointslices");
+        state.instances.clone()
+    });
+    let _controller = servers.start_controller_with(&arguments);
+    servers
+        .wait_until(|state| state.log.iter().any(|line| line.contains("objects of the kind EndpointSlice")));
+    servers.update(|state| assert_eq!(state.instances, instances));
 }

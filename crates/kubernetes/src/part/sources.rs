@@ -1,0 +1,32 @@
+//! Records in the part which kinds of objects the controller has found in each watched namespace.
+//!
+//! A restarted controller that may no longer list such a kind finds the record, and so does not treat these objects as deleted. The
+//! record of a namespace is a policy that no route uses, and that has the kinds as the names of removed headers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gogate_config::spec::{HeaderEditSpec, PolicySpec};
+
+use super::output::Part;
+use crate::resources::{Kind, Snapshot};
+
+/// The name of a record consists of this prefix and the namespace.
+pub(crate) const SOURCES_PREFIX: &str = "k8s.kinds-in.";
+
+impl Part {
+    /// Records the kinds that the controller needs. The optional kinds and the objects that are read by name have their own fallbacks.
+    pub(crate) fn record_sources(&mut self, snapshot: &Snapshot, namespaces: &[String]) {
+        let mut kinds: BTreeMap<_, _> = namespaces.iter().map(|name| (name, BTreeSet::new())).collect();
+        for id in snapshot.statuses.keys().filter(|id| !id.kind.is_optional() && !id.kind.is_read_by_name()) {
+            if let Some(own) = kinds.get_mut(&id.name.namespace) {
+                own.insert(id.kind);
+            }
+        }
+        for (namespace, kinds) in kinds.into_iter().filter(|(_, kinds)| !kinds.is_empty()) {
+            let remove = kinds.into_iter().map(Kind::name).map(str::to_owned).collect();
+            let request_headers = Some(HeaderEditSpec { remove, ..HeaderEditSpec::default() });
+            let record = PolicySpec { request_headers, ..PolicySpec::default() };
+            self.document.policies.insert(format!("{SOURCES_PREFIX}{namespace}"), record);
+        }
+    }
+}
