@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     time::Duration,
 };
@@ -16,7 +16,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::grpc;
 use crate::harness::{
-    Events, TestService, call, eventually, free_address, get,
+    Events, TestCluster, TestService, call, eventually, free_address, get,
     guarded::{ROLES, SecuredNode, new_token},
 };
 
@@ -605,4 +605,18 @@ async fn calls_over_grpc_need_the_same_tokens() {
     assert_eq!(grpc::health(node.admin(), "").await, Ok(ServingStatus::Serving));
     node.await_log(&["audit: refused", "by=read", "POST", "path=/v1/services", "outcome=403"]);
     node.await_log(&["audit: request", "by=register", "a of api"]);
+}
+
+#[test]
+fn a_refusal_that_leaves_the_body_unread_announces_the_end_of_the_connection() {
+    let cluster = TestCluster::start(1);
+    let mut stream = TcpStream::connect(cluster.admin(0)).unwrap();
+    let head = "POST /v1/services HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 9000000\r\n\r\n";
+    stream.write_all(format!("{head}{}", " ".repeat(100_000)).as_bytes()).unwrap();
+    let lines = BufReader::new(stream).lines();
+    let response: Vec<_> = lines.map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+    assert!(
+        response[0].contains("413") && response.contains(&"connection: close".to_owned()),
+        "{response:?}"
+    );
 }

@@ -356,10 +356,11 @@ impl Connection {
         request: Request<Incoming>,
     ) -> Result<http::Response<TrackedBody>, Infallible> {
         self.request_received.notify_one();
-        let call = CallGuard::new(&self.slot, !request.body().is_end_stream());
+        let has_body = !request.body().is_end_stream();
+        let call = CallGuard::new(&self.slot, has_body);
         let is_http2 = request.version() == Version::HTTP_2;
         let is_head = request.method() == Method::HEAD;
-        let response = match self.ambiguous.get() {
+        let mut response = match self.ambiguous.get() {
             Some(why) => {
                 let mut response = ApiError::Malformed(format!("{why}; nothing was done")).response(None);
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -372,6 +373,10 @@ impl Connection {
             }
             None => handle_request(&self.start, &self.access, &self.origin, request).await,
         };
+        // These refusals leave the body unread. hyper may then close the connection, which would fail the client's next request.
+        if has_body && !is_http2 && matches!(response.status().as_u16(), 401 | 403 | 413 | 429) {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
         // hyper omits the body of a `HEAD` response by itself only over HTTP/1.1.
         Ok(call.respond(if is_http2 && is_head { response::without_body(response) } else { response }))
     }
