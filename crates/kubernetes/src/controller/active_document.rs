@@ -20,14 +20,16 @@ use crate::{
 pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     let (mut shared_policies, mut active) = (BTreeSet::new(), ActiveDocument::default());
     for (name, policy) in section(root, "policies") {
-        if let Some((namespace, edit)) =
-            name.strip_prefix(SOURCES_PREFIX).zip(child(policy, "request_headers"))
+        if let Some(((namespace, uid), edit)) = name
+            .strip_prefix(SOURCES_PREFIX)
+            .and_then(|rest| rest.split_once('.'))
+            .zip(child(policy, "request_headers"))
         {
             let is_listed =
                 |kind: &&Kind| items(edit, "remove").iter().any(|own| own.scalar_text() == Some(kind.name()));
-            active
-                .sources
-                .extend(Kind::ALL.iter().filter(is_listed).map(|kind| (*kind, namespace.to_owned())));
+            active.sources.extend(
+                Kind::ALL.iter().filter(is_listed).map(|kind| (*kind, namespace.to_owned(), uid.to_owned())),
+            );
         }
         if text(policy, "shared").is_some_and(|flag| flag.eq_ignore_ascii_case("true")) {
             shared_policies.insert(name.to_owned());

@@ -174,9 +174,13 @@ impl<'a> DocumentSync<'a> {
     /// their requests would fail, or go on to routes with less protection.
     fn check_unreadable_kinds(&self) -> Result<(), String> {
         let active = &self.gateway.rejections.active;
-        let is_unread =
-            |(kind, namespace): &&(Kind, String)| self.context.store.is_unread_in(*kind, namespace);
-        if let Some((kind, namespace)) = active.sources.iter().find(is_unread) {
+        // A namespace that was recreated has lost its objects together with the controller's Role.
+        let is_unread = |(kind, namespace, uid): &&(Kind, String, String)| {
+            let store = &self.context.store;
+            store.is_unread_in(*kind, namespace)
+                && store.snapshot.borrow().uid_of_live_namespace(namespace) == Some(uid)
+        };
+        if let Some((kind, namespace, _)) = active.sources.iter().find(is_unread) {
             return Err(format!(
                 "the namespace {namespace} had objects of the kind {}; grant the controller `list` and `watch` on that kind there, \
                  or remove the namespace from --watch-namespaces",

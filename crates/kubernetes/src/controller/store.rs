@@ -121,15 +121,9 @@ impl Store {
     /// Returns whether the objects of `kind` could never be listed in a namespace that is neither deleted nor being deleted.
     pub fn is_unread_in(&self, kind: Kind, namespace: &str) -> bool {
         let unread = self.unread.borrow();
-        let id = || ObjectId { kind: Kind::Namespace, name: QualifiedName::new("", namespace) };
         !unread.is_empty()
             && unread.contains(&Scope { kind, namespace: Some(namespace.to_owned()), name: None })
-            && self
-                .snapshot
-                .borrow()
-                .statuses
-                .get(&id())
-                .is_some_and(|own| own.status["phase"] != "Terminating")
+            && self.snapshot.borrow().uid_of_live_namespace(namespace).is_some()
     }
 
     /// Continues without the updates of a scope. Its known objects are retained unless their namespace was deleted.

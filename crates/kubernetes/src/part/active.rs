@@ -21,8 +21,8 @@ pub(crate) struct ActiveDocument {
     pub served_hosts: HashSet<(String, String)>,
     /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
-    /// The kinds of which each watched namespace had objects when the document was read.
-    pub sources: Vec<(Kind, String)>,
+    /// The kinds of which each watched namespace had objects when the document was read, with the namespace's name and UID.
+    pub sources: Vec<(Kind, String, String)>,
 }
 
 impl ActiveDocument {

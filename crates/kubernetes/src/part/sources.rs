@@ -10,7 +10,7 @@ use gogate_config::spec::{HeaderEditSpec, PolicySpec};
 use super::output::Part;
 use crate::resources::{Kind, Snapshot};
 
-/// The name of a record consists of this prefix and the namespace.
+/// The name of a record consists of this prefix, the namespace, a dot and the namespace's UID.
 pub(crate) const SOURCES_PREFIX: &str = "k8s.kinds-in.";
 
 impl Part {
@@ -22,11 +22,19 @@ impl Part {
                 own.insert(id.kind);
             }
         }
-        for (namespace, kinds) in kinds.into_iter().filter(|(_, kinds)| !kinds.is_empty()) {
+        let has_backends: BTreeSet<_> =
+            self.endpoint_sources.values().map(|source| &source.service.namespace).collect();
+        for (namespace, mut kinds) in kinds {
+            kinds.retain(|kind| {
+                has_backends.contains(namespace) || !matches!(kind, Kind::Service | Kind::EndpointSlice)
+            });
+            let Some(uid) = snapshot.uid_of_live_namespace(namespace).filter(|_| !kinds.is_empty()) else {
+                continue;
+            };
             let remove = kinds.into_iter().map(Kind::name).map(str::to_owned).collect();
             let request_headers = Some(HeaderEditSpec { remove, ..HeaderEditSpec::default() });
             let record = PolicySpec { request_headers, ..PolicySpec::default() };
-            self.document.policies.insert(format!("{SOURCES_PREFIX}{namespace}"), record);
+            self.document.policies.insert(format!("{SOURCES_PREFIX}{namespace}.{uid}"), record);
         }
     }
 }

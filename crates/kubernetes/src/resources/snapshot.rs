@@ -64,6 +64,13 @@ pub enum Change {
 }
 
 impl Snapshot {
+    /// Returns `None` if the namespace does not exist, or is being deleted.
+    pub(crate) fn uid_of_live_namespace(&self, name: &str) -> Option<&str> {
+        let stored =
+            self.statuses.get(&ObjectId { kind: Kind::Namespace, name: QualifiedName::new("", name) })?;
+        (stored.status["phase"] != "Terminating").then_some(&stored.uid)
+    }
+
     /// Adds or replaces an object.
     ///
     /// # Errors

@@ -167,23 +167,26 @@ fn a_missing_permission_for_an_unused_kind_does_not_keep_a_deleted_protected_rou
 
 #[test]
 fn a_restart_without_the_permissions_for_a_namespace_keeps_its_routes_until_it_is_deleted() {
-    let servers = servers_with_udp_route();
-    let arguments = ["--watch-namespaces", "shop"];
-    let controller = servers.start_controller_with(&arguments);
-    let is_served = |state: &MockState| state.parts.last().and_then(forwarded_service).is_some();
-    servers.wait_until(is_served);
-    drop(controller);
-    servers.update(|state| state.forbidden_namespace = Some("shop"));
-    let controller = servers.start_controller_with(&arguments);
-    servers.wait_until(|state| state.log.iter().any(|line| line.contains("shop had objects of the kind")));
-    assert!(servers.update(|state| is_served(state)));
+    let (terminating, recreated) =
+        ("metadata: { name: shop }\nstatus: { phase: Terminating }", "metadata: { name: shop, uid: new }");
+    for namespace in [terminating, recreated] {
+        let servers = servers_with_udp_route();
+        let arguments = ["--watch-namespaces", "shop"];
+        let controller = servers.start_controller_with(&arguments);
+        let is_served = |state: &MockState| state.parts.last().and_then(forwarded_service).is_some();
+        servers.wait_until(is_served);
+        drop(controller);
+        servers.update(|state| state.forbidden_namespace = Some("shop"));
+        let controller = servers.start_controller_with(&arguments);
+        servers
+            .wait_until(|state| state.log.iter().any(|line| line.contains("shop had objects of the kind")));
+        assert!(servers.update(|state| is_served(state)));
 
-    drop(controller);
-    servers.update(|state| {
-        set_object(state, "namespaces", "metadata: { name: shop }\nstatus: { phase: Terminating }");
-    });
-    let _controller = servers.start_controller_with(&arguments);
-    servers.wait_until(|state| !is_served(state));
+        drop(controller);
+        servers.update(|state| set_object(state, "namespaces", namespace));
+        let _controller = servers.start_controller_with(&arguments);
+        servers.wait_until(|state| !is_served(state));
+    }
 }
 
 #[test]
