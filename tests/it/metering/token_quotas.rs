@@ -207,8 +207,12 @@ fn tokens_are_exported_by_model_and_target_and_survive_a_restore_and_a_reset_ret
     let key = new_key(&cluster, "acme", "small");
     let status = |model| chat(cluster.web(0), &key, model, 60).status;
     assert_eq!(["costly", "fast", "smart", "fast"].map(status), [403, 200, 200, 429]);
-    let usage = await_tokens(&cluster, 0, "acme", 2 * TOKENS);
-    assert_eq!([&usage["used"], &usage["token_quota"]], [2, 250], "{usage}");
+    // A refused request is counted when it arrives, and its refund can be in the next report.
+    let usage = eventually(TIMEOUT, "the refused requests are refunded", || {
+        let usage = await_tokens(&cluster, 0, "acme", 2 * TOKENS);
+        if usage["used"] == 2 { Ok(usage) } else { Err(usage.to_string()) }
+    });
+    assert_eq!(usage["token_quota"], 250, "{usage}");
     assert_eq!(
         usage["models"][1],
         json!({ "model": "smart", "requests": 1, "tokens": { "input": 70, "output": 30 } })
