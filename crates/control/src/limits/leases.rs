@@ -275,8 +275,8 @@ impl RateLimitUsageTable {
         );
     }
 
-    /// Returns two maps by limit name: the share to request from the leader and, for concurrency limits, the
-    /// share that in-flight requests occupy.
+    /// Returns the share of each limit that this node requests from the leader, and the share of each concurrency limit that its
+    /// running requests occupy.
     fn requested_and_held_shares(
         &mut self,
         lease: &Lease,

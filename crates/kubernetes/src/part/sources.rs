@@ -1,7 +1,7 @@
 //! Records in the part which kinds of objects the controller has found in each watched namespace.
 //!
 //! A restarted controller that may no longer list such a kind finds the record, and so does not treat these objects as deleted. The
-//! record of a namespace is a policy that no route uses, and that has the kinds as the names of removed headers.
+//! document has no place for such data, so each record is a policy that no route uses. It lists the kinds in `request_headers.remove`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -26,7 +26,8 @@ use super::{
 };
 use crate::{policy::accept_encoding_quality, upstream::fastcgi::variables::Script};
 
-/// How much older than its original a precompressed file may be. Copying a directory can reorder the times of its files.
+/// A precompressed file is ignored if it is older than its original by more than this. The margin is needed because a deployment
+/// may copy the precompressed file first.
 const PRECOMPRESSED_AGE_MARGIN: Duration = Duration::from_secs(3600);
 
 /// A compiled `files` action.
