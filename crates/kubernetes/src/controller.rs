@@ -1,7 +1,7 @@
 //! Runs the controller. The leader election has its own thread, and all other tasks share one thread.
 //!
-//! Every replica watches Kubernetes. The holder of the Lease also runs three loops: one applies the document, one
-//! replaces instances, and one writes to Kubernetes. The loops are separate so that a changed endpoint never waits
+//! Every replica watches Kubernetes. The holder of the Lease also runs four loops: one applies the document, one
+//! replaces instances, one writes to Kubernetes, and one saves the objects of watched namespaces. The loops are separate so that a changed endpoint never waits
 //! for the activation of a document, and neither waits for thousands of status updates.
 
 mod active_document;
@@ -11,6 +11,7 @@ mod instances;
 mod lease;
 mod metrics;
 mod referenced;
+mod saved_objects;
 mod secrets;
 mod store;
 mod watches;
@@ -38,6 +39,7 @@ use self::{
     lease::Candidacy,
     metrics::Metrics,
     referenced::ReferencedObjects,
+    saved_objects::SavedObjects,
     store::Store,
     watches::{READ_TIMEOUT, WatchContext},
     writer::FeedbackWriter,
@@ -87,8 +89,8 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
         tasks.spawn_local(Rc::clone(&metrics).serve(listener));
     }
     let context = Rc::new(WatchContext {
+        store: Store::new(SavedObjects::new(client.clone(), &settings, &watch_namespaces)),
         client,
-        store: Store::default(),
         metrics,
         namespaces: watch_namespaces,
         own_namespace: settings.namespace.clone(),
@@ -159,5 +161,6 @@ async fn lead(context: &Rc<WatchContext>, admin: &AdminApi, settings: &Settings)
         instances.run(),
         DocumentSync::new(context, admin, settings, &instances, ReferencedObjects::new(context)).run(sender),
         FeedbackWriter::new(context, settings).run(receiver),
+        context.store.saved.run(|namespace| context.store.coverage_of(namespace)),
     );
 }

@@ -42,6 +42,10 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     let client_pairs =
         section(root, "services").filter_map(|(_, service)| own_secret(child(service, "tls")?, "key_file"));
     active.key_pairs = certificates.values().copied().chain(client_pairs).map(str::to_owned).collect();
+    for key in ["policies", "services", "listeners"] {
+        child(root, key).into_iter().for_each(|node| collect_own_secrets(node, &mut active.other_secrets));
+    }
+    active.other_secrets.retain(|name| !active.key_pairs.contains(name));
     for (host, entry) in
         section(root, "listeners").flat_map(|(_, listener)| section(listener, "server_names"))
     {
@@ -75,7 +79,18 @@ pub(super) fn stream_splits(root: &Node) -> InheritedSplits {
 
 /// Returns the name of the controller's stored secret to which `key` refers.
 fn own_secret<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
-    text(node, key)?.strip_prefix("${secret:")?.strip_suffix('}').filter(|name| name.starts_with(PREFIX))
+    secret_reference(child(node, key)?)
+}
+
+fn secret_reference(value: &Node) -> Option<&str> {
+    value.scalar_text()?.strip_prefix("${secret:")?.strip_suffix('}').filter(|name| name.starts_with(PREFIX))
+}
+
+fn collect_own_secrets(node: &Node, names: &mut BTreeSet<String>) {
+    for (_, value) in entries(node) {
+        names.extend(secret_reference(value).map(str::to_owned));
+        collect_own_secrets(value, names);
+    }
 }
 
 fn section<'a>(node: &'a Node, key: &str) -> impl Iterator<Item = (&'a str, &'a Node)> + use<'a> {

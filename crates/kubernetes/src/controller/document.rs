@@ -143,7 +143,7 @@ impl<'a> DocumentSync<'a> {
             self.inherited = Some(self.admin.stream_splits().await?);
         }
         for _ in 0..ATTEMPTS_MAX {
-            let (Translation { mut part, feedback }, translation_time) = self.translate().await;
+            let (Translation { part, feedback }, translation_time) = self.translate().await;
             let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
             let limit = if has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
             if (!has_format_8 && rejections.record_format_8_entries(&part.document))
@@ -158,7 +158,7 @@ impl<'a> DocumentSync<'a> {
             sender.send_replace(Rc::new(feedback));
             self.referenced.retain(&part.referenced);
             self.secrets.retain(&part);
-            self.gateway.rejections.active.key_pairs = std::mem::take(&mut part.key_pairs);
+            self.gateway.rejections.active.record(&part);
             let Part { document, routes, endpoint_sources, .. } = part;
             self.applied =
                 Some(AppliedPart { part: Part { document, routes, ..Part::default() }, version, size_max });
@@ -170,8 +170,8 @@ impl<'a> DocumentSync<'a> {
         Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
     }
 
-    /// Fails if the active part depends on objects that the controller has never been allowed to read. Without these objects,
-    /// their requests would fail, or go on to routes with less protection.
+    /// Fails if the active part depends on objects that the controller has never been allowed to read, and that are not saved.
+    /// Without these objects, their requests would fail, or go on to routes with less protection.
     fn check_unreadable_kinds(&self) -> Result<(), String> {
         let active = &self.gateway.rejections.active;
         // A namespace that was recreated has lost its objects together with the controller's Role.
@@ -188,7 +188,7 @@ impl<'a> DocumentSync<'a> {
             ));
         }
         let mut kinds = active.protecting_kinds.iter();
-        kinds.find(|kind| self.context.store.lacks_only(**kind)).map_or(Ok(()), |kind| {
+        kinds.find(|kind| self.context.store.is_unread_everywhere(**kind)).map_or(Ok(()), |kind| {
             Err(format!(
                 "a protected route belongs to a {}; grant the controller `list` and `watch` on that kind",
                 kind.name()

@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use super::{
     metrics::Metrics,
+    saved_objects::{Coverage, SavedObjects},
     store::{Scope, Store},
 };
 use crate::resources::{GATEWAY_GROUP, Kind, ObjectId};
@@ -100,14 +101,14 @@ impl WatchContext {
                 Err(Error::WatchError(status)) if status.code == 410 => {}
                 Err(error) => {
                     let is_new = last_error.replace(error.to_string()) != last_error;
-                    tokio::time::sleep(self.handle_error(&scope, &error, is_new)).await;
+                    tokio::time::sleep(self.handle_error(&scope, &error, is_new).await).await;
                 }
             }
         }
     }
 
     /// Reports an error, and returns the pause before the next attempt. Known objects are always retained.
-    fn handle_error(&self, scope: &Scope, error: &Error, is_new: bool) -> Duration {
+    async fn handle_error(&self, scope: &Scope, error: &Error, is_new: bool) -> Duration {
         let status = refusal_status(error);
         let kind = scope.kind.name();
         let is_missing_crd = status == Some(404) && scope.kind.group() == GATEWAY_GROUP;
@@ -136,6 +137,10 @@ impl WatchContext {
         let is_own_services =
             scope.kind == Kind::Service && scope.namespace.as_ref() == Some(&self.own_namespace);
         if lacks_optional_permission || status == Some(403) && scope.namespace.is_some() && !is_own_services {
+            if let Err(error) = self.load_saved_objects(scope).await {
+                warn!(kind, namespace = scope.namespace, %error, "cannot load the saved objects; retrying");
+                return RETRY_DELAY;
+            }
             self.store.skip_forbidden(scope);
             return UNAVAILABLE_DELAY;
         }
@@ -144,5 +149,25 @@ impl WatchContext {
             return UNAVAILABLE_DELAY;
         }
         RETRY_DELAY
+    }
+
+    /// Fills a scope that could never be listed with the objects that an earlier leader has saved.
+    async fn load_saved_objects(&self, scope: &Scope) -> kube::Result<()> {
+        let (store, Some(namespace)) = (&self.store, &scope.namespace) else { return Ok(()) };
+        store.wait_for_namespaces().await;
+        let needs_objects = SavedObjects::covers(scope.kind) && store.lacks_objects_of(scope);
+        let Some(Coverage { uid, .. }) = store.coverage_of(namespace).filter(|_| needs_objects) else {
+            return Ok(());
+        };
+        if let Some(objects) = store.saved.load(scope.kind, namespace, &uid).await? {
+            info!(
+                kind = scope.kind.name(),
+                namespace,
+                objects = objects.len(),
+                "continuing with the saved objects"
+            );
+            store.replace(scope, objects);
+        }
+        Ok(())
     }
 }

@@ -201,7 +201,7 @@ impl<'a> FeedbackWriter<'a> {
         let (snapshot, now) = (self.context.store.snapshot.borrow(), now());
         self.handled.retain(|id, _| snapshot.statuses.contains_key(id));
         let mut patches = Vec::new();
-        for (id, desired) in &feedback.statuses {
+        for (id, desired) in feedback.statuses.iter().filter(|(id, _)| !self.context.store.is_forbidden(id)) {
             let refusal = refused_services.iter().find(|warning| warning.object == *id);
             let amended = refusal.map(|warning| desired.with_refused_service(&warning.message));
             let desired = amended.as_ref().unwrap_or(desired);
@@ -232,7 +232,7 @@ impl<'a> FeedbackWriter<'a> {
             .retain(|warning, time| warnings.contains(warning) && time.elapsed() < EVENT_INTERVAL);
         let resource = ApiResource::erase::<Event>(&());
         for warning in warnings {
-            if self.published_at.contains_key(warning) {
+            if self.published_at.contains_key(warning) || self.context.store.is_forbidden(&warning.object) {
                 continue;
             }
             let id = &warning.object;

@@ -101,6 +101,16 @@ impl<'a> BackendResolver<'a, '_> {
     /// Returns `None` if the backend's policy or the Gateway's client certificate is invalid. The status of those
     /// objects has the reason.
     fn tls_options(&mut self, backend: Backend<'a>) -> Option<ServiceSpec> {
+        let namespace = &backend.service.namespace;
+        if self.builder.snapshot.unknown_tls_policies.contains(namespace) {
+            let problem = format!(
+                "Service {} may require TLS, but the controller may not read BackendTLSPolicies in the namespace {namespace}; \
+                 grant the controller `list` and `watch` on `backendtlspolicies` there",
+                backend.service
+            );
+            self.report.invalid_reference.get_or_insert(Failure::new("RefNotPermitted", problem));
+            return None;
+        }
         let mut tls = self.tls_policies.settings(self.builder, self.gateway, backend).ok()?;
         if let Some(tls) = &mut tls {
             let pair = self.client_certificate.as_ref().ok()?;

@@ -6,8 +6,8 @@ use gogate_config::{
     masked_network,
     password::htpasswd,
     spec::{
-        BasicAuthSpec, BudgetRefSpec, BudgetSpec, BufferSpec, ForwardAuthSpec, PolicySpec, ServiceSpec,
-        ServiceTlsSpec, Size,
+        BasicAuthSpec, BudgetRefSpec, BudgetSpec, BufferSpec, Credential, ForwardAuthSpec, PolicySpec,
+        ServiceSpec, ServiceTlsSpec, Size,
     },
 };
 use http::Uri;
@@ -104,12 +104,14 @@ pub(super) fn rate_limit(
     Ok(Some(PolicySpec { rate_limit: Some(BudgetRefSpec { budget: Some(budget) }), ..PolicySpec::default() }))
 }
 
+/// The annotation that names the Secret with the users of basic authentication.
+const USERS_SECRET: &str = "auth-secret";
+
 pub(super) fn basic_auth(
     builder: &mut PartBuilder<'_>,
     ingress: &Ingress<'_>,
 ) -> Result<Option<PolicySpec>, Denial> {
-    const SECRET: &str = "auth-secret";
-    match (ingress.raw("auth-type"), ingress.raw(SECRET)) {
+    match (ingress.raw("auth-type"), ingress.raw(USERS_SECRET)) {
         (None, None) => return Ok(None),
         (Some("basic"), _) => {}
         _ => {
@@ -119,11 +121,27 @@ pub(super) fn basic_auth(
             ));
         }
     }
+    let users = match builder.retained_secret(&[ingress.reference(Kind::Secret, USERS_SECRET)?]) {
+        Some(retained) => retained,
+        None => add_users(builder, ingress)?,
+    };
+    let is_quotable = |realm: &str| realm.chars().all(|c| matches!(c, ' '..='~') && !matches!(c, '"' | '\\'));
+    let auth = BasicAuthSpec {
+        users_file: Some(users),
+        realm: ingress.lenient("auth-realm", "ASCII text without quotes or backslashes", |realm| {
+            is_quotable(realm).then(|| realm.to_owned())
+        }),
+        ..BasicAuthSpec::default()
+    };
+    Ok(Some(PolicySpec { basic_auth: Some(auth), ..PolicySpec::default() }))
+}
+
+fn add_users(builder: &mut PartBuilder<'_>, ingress: &Ingress<'_>) -> Result<Credential, Denial> {
     let format = ingress.strict("auth-secret-type", "auth-file or auth-map", |value| {
         matches!(value, "auth-file" | "auth-map").then_some(value)
     })?;
-    let secret = ingress.referenced(builder, Kind::Secret, SECRET)?;
-    let invalid = |problem: &str| Denial::annotation(SECRET, format!("{}: {problem}", secret.id));
+    let secret = ingress.referenced(builder, Kind::Secret, USERS_SECRET)?;
+    let invalid = |problem: &str| Denial::annotation(USERS_SECRET, format!("{}: {problem}", secret.id));
     let users = match format {
         Some("auth-map") => {
             secret.spec.data.iter().map(|(user, hash)| format!("{user}:{}\n", hash.trim())).collect()
@@ -144,15 +162,7 @@ pub(super) fn basic_auth(
             .message,
         );
     }
-    let is_quotable = |realm: &str| realm.chars().all(|c| matches!(c, ' '..='~') && !matches!(c, '"' | '\\'));
-    let auth = BasicAuthSpec {
-        users_file: Some(builder.add_secret(secret, users)?),
-        realm: ingress.lenient("auth-realm", "ASCII text without quotes or backslashes", |realm| {
-            is_quotable(realm).then(|| realm.to_owned())
-        }),
-        ..BasicAuthSpec::default()
-    };
-    Ok(Some(PolicySpec { basic_auth: Some(auth), ..PolicySpec::default() }))
+    Ok(builder.add_secret(secret, users)?)
 }
 
 pub(super) fn external_auth(

@@ -217,6 +217,14 @@ impl<'a> Ingress<'a> {
         kind: Kind,
         annotation: &str,
     ) -> Result<&'s Object<Contents>, Denial> {
+        builder.contents(&self.reference(kind, annotation)?).map_err(|problem| Denial {
+            reason: Reason::MissingReference,
+            ..Denial::annotation(annotation, problem)
+        })
+    }
+
+    /// Parses an annotation that names a Secret or ConfigMap.
+    pub fn reference(&self, kind: Kind, annotation: &str) -> Result<ObjectId, Denial> {
         let value = self.raw(annotation).unwrap_or_default();
         let (namespace, name) = value.split_once('/').unwrap_or((self.namespace(), value));
         let id = ObjectId { kind, name: QualifiedName::new(namespace, name) };
@@ -229,10 +237,7 @@ impl<'a> Ingress<'a> {
                 format!("{id} is in another namespace; copy it to `{}`", self.namespace()),
             ));
         }
-        builder.contents(&id).map_err(|problem| Denial {
-            reason: Reason::MissingReference,
-            ..Denial::annotation(annotation, problem)
-        })
+        Ok(id)
     }
 
     pub fn warn(&self, reason: Reason, message: String) {

@@ -116,9 +116,9 @@ fn certificate<'a>(
     // An owner that requests TLS may rely on the default certificate, which no other namespace may replace.
     let has_default = builder.settings.default_certificate.is_some();
     let is_claimed = own.iter().any(|(source, ingress)| has_default || names_host(ingress, &source.name));
-    let ignored = if is_claimed { std::mem::take(&mut foreign) } else { Vec::new() };
     let (mut failures, mut selected) = (Vec::new(), None);
-    'search: for (source, ingress) in own.into_iter().chain(foreign) {
+    'search: for (source, ingress) in own.into_iter().chain(foreign.iter().copied()) {
+        let is_overruled = is_claimed && Some(ingress.namespace()) != host.owner();
         builder.set_owner(ingress.object);
         let entries = ingress.object.spec.tls.iter().flatten();
         let (listed, unlisted): (Vec<_>, Vec<_>) =
@@ -129,6 +129,10 @@ fn certificate<'a>(
             .filter_map(|entry| entry.secret_name.as_deref());
         for name in secrets.filter(|name| !name.is_empty()) {
             let name = QualifiedName::new(ingress.namespace(), name);
+            // A certificate that is already served stays until the owner's Secret is usable, for example while cert-manager issues it.
+            if is_overruled && (failures.is_empty() || !builder.is_served_with(&host.name, &name)) {
+                continue;
+            }
             match add_certificate(builder, name, &host.name, is_listed) {
                 Ok(KeyPair { reference, ignored_update }) => {
                     ignored_update.into_iter().for_each(|message| ingress.warn(Reason::Differs, message));
@@ -149,7 +153,7 @@ fn certificate<'a>(
         };
         ingress.warn(reason, format!("`{}` is served with {substitute}: {problem}", host.name));
     }
-    for (_, ingress) in ignored.into_iter().filter(|_| selected.is_none()) {
+    for (_, ingress) in foreign.into_iter().filter(|_| is_claimed && selected.is_none()) {
         let problem = "its oldest namespace requests TLS too, and has no usable certificate";
         ingress.warn(
             Reason::Differs,
@@ -252,6 +256,11 @@ fn client_verification(
     }
     let difference = "the backend receives the client's subject in X-Forwarded-Client-Cert instead of ssl-client-subject-dn";
     ingress.warn(Reason::Differs, format!("annotation `{SECRET}`: {difference}"));
+    if let Some(ca) = builder.retained_secret(&[ingress.reference(Kind::Secret, SECRET)?]) {
+        // The certificates cannot be compared, so only Ingresses with the same Secret agree.
+        let authorities = BTreeSet::from([format!("{ca:?}").into_bytes()]);
+        return Ok(Some(ClientVerification { mode, authorities, ca }));
+    }
     let secret = ingress.referenced(builder, Kind::Secret, SECRET)?;
     if secret.spec.data.contains_key("ca.crl") {
         return Err(Denial::annotation(

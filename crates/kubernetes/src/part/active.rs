@@ -5,7 +5,12 @@ use std::{
     ops::Bound,
 };
 
-use super::names::{entry_name, label_prefix_of};
+use gogate_config::spec::Credential;
+
+use super::{
+    names::{entry_name, label_prefix_of},
+    output::Part,
+};
 use crate::resources::{Kind, QualifiedName};
 
 /// The default describes a gateway of the newest release that has no document.
@@ -17,7 +22,9 @@ pub(crate) struct ActiveDocument {
     pub buffering_policies: BTreeSet<String>,
     /// The names of the stored certificates and keys that the controller's active part uses.
     pub key_pairs: BTreeSet<String>,
-    /// The name of each of these secrets with each host for which it was served when the document was read.
+    /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
+    pub other_secrets: BTreeSet<String>,
+    /// The name of each key pair with each host for which it is served.
     pub served_hosts: HashSet<(String, String)>,
     /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
@@ -26,12 +33,38 @@ pub(crate) struct ActiveDocument {
 }
 
 impl ActiveDocument {
+    /// Takes over the secrets of a part that has become active.
+    pub fn record(&mut self, part: &Part) {
+        self.key_pairs.clone_from(&part.key_pairs);
+        self.other_secrets =
+            part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
+        self.served_hosts.clear();
+        for (host, entry) in part.document.listeners.values().flat_map(|listener| &listener.server_names) {
+            for certificate in
+                entry.certificates.iter().filter_map(|name| part.document.certificates.get(name))
+            {
+                if let Some(Credential::Stored(pair)) = &certificate.key {
+                    self.served_hosts.insert((pair.clone(), host.clone()));
+                }
+            }
+        }
+    }
+
     /// Returns the stored secret with the certificate and key that the active part has from a TLS Secret. The value cannot be read
     /// back, but the name remains usable.
     pub fn key_pair_of(&self, secret: &QualifiedName) -> Option<&String> {
-        let example = entry_name(&secret.to_string(), &());
-        let prefix = label_prefix_of(&example)?;
-        let following = self.key_pairs.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        following.take_while(|name| name.starts_with(prefix)).find(|name| name.len() == example.len())
+        names_with_label(&self.key_pairs, &secret.to_string()).first().copied()
     }
+
+    /// Returns the stored passwords or CA certificates with this label, or `None` if there are none or several.
+    pub fn other_secret_labelled(&self, label: &str) -> Option<&String> {
+        if let [name] = names_with_label(&self.other_secrets, label)[..] { Some(name) } else { None }
+    }
+}
+
+fn names_with_label<'a>(names: &'a BTreeSet<String>, label: &str) -> Vec<&'a String> {
+    let example = entry_name(label, &());
+    let Some(prefix) = label_prefix_of(&example) else { return Vec::new() };
+    let following = names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+    following.take_while(|name| name.starts_with(prefix)).filter(|name| name.len() == example.len()).collect()
 }

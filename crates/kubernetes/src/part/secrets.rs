@@ -42,16 +42,38 @@ impl<'a> PartBuilder<'a> {
 
     /// Stores a value that was derived from `source`.
     pub fn add_secret(&mut self, source: &Object<Contents>, value: String) -> Result<Credential, String> {
+        self.add_labelled_secret(&source.id.name.to_string(), source, value)
+    }
+
+    fn add_labelled_secret(
+        &mut self,
+        label: &str,
+        source: &Object<Contents>,
+        value: String,
+    ) -> Result<Credential, String> {
         let id = &source.id;
         parse_secret_value(value.as_bytes()).map_err(|problem| format!("{id}: {}", problem.problem))?;
         // The UID salts the hash, so that the name does not help to guess a password.
-        let name = self.accepted_name(&id.name.to_string(), &(&source.uid, sha256_hex(value.as_bytes())))?;
+        let name = self.accepted_name(label, &(&source.uid, sha256_hex(value.as_bytes())))?;
         self.record_secret_owner(&name, self.owner.clone());
         if self.rejections.is_deferred(&name) {
             return Err(DEFERRED_SECRET.into());
         }
         self.part.secrets.insert(name.clone(), value);
         Ok(Credential::Stored(name))
+    }
+
+    /// Returns the passwords or CA certificates that the gateway has from these objects, if the controller may no longer read one
+    /// of the objects. A controller that has been running since before then would keep the value too.
+    pub fn retained_secret(&mut self, ids: &[ObjectId]) -> Option<Credential> {
+        let unknown: Vec<_> = ids.iter().filter(|id| self.contents(id).is_err()).collect();
+        if unknown.is_empty() || !unknown.iter().all(|id| self.rejections.is_forbidden(id)) {
+            return None;
+        }
+        let name = self.rejections.active.other_secret_labelled(&label_of(ids))?;
+        self.rejections.check_entry(name).ok()?;
+        self.record_secret_owner(name, self.owner.clone());
+        Some(Credential::Stored(name.clone()))
     }
 
     pub(super) fn record_secret_owner(&mut self, name: &str, owner: Option<Arc<Owner>>) {
@@ -133,14 +155,23 @@ impl<'a> PartBuilder<'a> {
 
     /// Stores the CA certificates in the key `ca.crt` of several Secrets or ConfigMaps as one bundle.
     pub fn add_ca_bundle(&mut self, ids: &[ObjectId]) -> Result<Credential, String> {
+        if let Some(retained) = self.retained_secret(ids) {
+            return Ok(retained);
+        }
         let sources = ids.iter().map(|id| self.contents(id)).collect::<Result<Vec<_>, _>>()?;
         let mut bundle = Vec::new();
         for source in &sources {
             let text = source.spec.value("ca.crt").and_then(check_ca_certificates);
             bundle.push(text.map_err(|problem| format!("{}: {problem}", source.id))?);
         }
-        self.add_secret(sources.first().ok_or("no CA certificate is named")?, bundle.join("\n"))
+        let first = sources.first().ok_or("no CA certificate is named")?;
+        self.add_labelled_secret(&label_of(ids), first, bundle.join("\n"))
     }
+}
+
+/// Returns the readable part of the name of a secret that was derived from these objects.
+fn label_of(ids: &[ObjectId]) -> String {
+    ids.iter().map(|id| id.name.to_string()).collect::<Vec<_>>().join("/")
 }
 
 /// Checks CA certificates as a node would, because a node's refusal would affect the whole listener.

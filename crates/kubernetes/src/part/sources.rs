@@ -1,23 +1,29 @@
 //! Records in the part which kinds of objects the controller has found in each watched namespace.
 //!
-//! A restarted controller that may no longer list such a kind finds the record, and so does not treat these objects as deleted. The
-//! document has no place for such data, so each record is a policy that no route uses. It lists the kinds in `request_headers.remove`.
+//! A restarted controller that may no longer list such a kind, and has no saved copy of the objects either, finds the record, and so does
+//! not treat these objects as deleted. The document has no place for such data, so each record is a policy that no route uses. It lists the kinds in `request_headers.remove`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gogate_config::spec::{HeaderEditSpec, PolicySpec};
 
-use super::output::Part;
+use super::{names::protection_marker, output::Part};
 use crate::resources::{Kind, Snapshot};
 
 /// The name of a record consists of this prefix, the namespace, a dot and the namespace's UID.
 pub(crate) const SOURCES_PREFIX: &str = "k8s.kinds-in.";
 
 impl Part {
-    /// Records the kinds that the controller needs. The optional kinds and the objects that are read by name have their own fallbacks.
+    /// Records the kinds whose loss would remove a route or a protection. The other kinds have their own fallbacks.
     pub(crate) fn record_sources(&mut self, snapshot: &Snapshot, namespaces: &[String]) {
+        let is_needed = |kind: &Kind| match kind {
+            Kind::EndpointSlice => false,
+            _ if kind.is_optional() => self.document.policies.contains_key(&protection_marker(*kind)),
+            _ => !kind.is_read_by_name(),
+        };
+        let needed: Vec<_> = Kind::ALL.iter().copied().filter(is_needed).collect();
         let mut kinds: BTreeMap<_, _> = namespaces.iter().map(|name| (name, BTreeSet::new())).collect();
-        for id in snapshot.statuses.keys().filter(|id| !id.kind.is_optional() && !id.kind.is_read_by_name()) {
+        for id in snapshot.statuses.keys().filter(|id| needed.contains(&id.kind)) {
             if let Some(own) = kinds.get_mut(&id.name.namespace) {
                 own.insert(id.kind);
             }
@@ -25,9 +31,7 @@ impl Part {
         let has_backends: BTreeSet<_> =
             self.endpoint_sources.values().map(|source| &source.service.namespace).collect();
         for (namespace, mut kinds) in kinds {
-            kinds.retain(|kind| {
-                has_backends.contains(namespace) || !matches!(kind, Kind::Service | Kind::EndpointSlice)
-            });
+            kinds.retain(|kind| has_backends.contains(namespace) || *kind != Kind::Service);
             let Some(uid) = snapshot.uid_of_live_namespace(namespace).filter(|_| !kinds.is_empty()) else {
                 continue;
             };

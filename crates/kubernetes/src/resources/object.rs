@@ -8,6 +8,9 @@ use serde_json::Value;
 
 use super::kind::Kind;
 
+/// This annotation is a copy of the whole object. It is dropped, because it would double the memory usage.
+pub(crate) const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
 /// The namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QualifiedName {
@@ -94,8 +97,7 @@ pub(crate) struct Object<S> {
 impl<S> Object<S> {
     pub fn new(id: ObjectId, metadata: ObjectMeta, spec: S) -> Self {
         let mut annotations = metadata.annotations.unwrap_or_default();
-        // This annotation is a copy of the whole object, and would double the memory usage.
-        annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
+        annotations.remove(LAST_APPLIED_ANNOTATION);
         Self {
             id,
             uid: metadata.uid.unwrap_or_default(),

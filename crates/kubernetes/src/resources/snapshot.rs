@@ -39,6 +39,8 @@ pub struct Snapshot {
     pub(crate) listener_sets: Table<ListenerSet>,
     pub(crate) reference_grants: Table<ReferenceGrant>,
     pub(crate) backend_tls_policies: Table<BackendTlsPolicy>,
+    /// The namespaces whose BackendTLSPolicies the controller may not read.
+    pub(crate) unknown_tls_policies: BTreeSet<String>,
     pub(crate) routes: BTreeMap<Kind, Table<Route>>,
     /// Has an entry for every object, including objects without a status.
     pub(crate) statuses: HashMap<ObjectId, StoredStatus>,
@@ -69,6 +71,16 @@ impl Snapshot {
         let stored =
             self.statuses.get(&ObjectId { kind: Kind::Namespace, name: QualifiedName::new("", name) })?;
         (stored.status["phase"] != "Terminating").then_some(&stored.uid)
+    }
+
+    pub(crate) fn set_tls_policies_known(&mut self, namespace: &str, is_known: bool) {
+        if is_known {
+            self.unknown_tls_policies.remove(namespace);
+        } else {
+            self.unknown_tls_policies.insert(namespace.to_owned());
+        }
+        self.updates += 1;
+        self.shared_revision = self.updates;
     }
 
     /// Adds or replaces an object.

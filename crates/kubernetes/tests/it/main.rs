@@ -12,6 +12,7 @@ mod ingress;
 mod mock_servers;
 mod permissions;
 mod routes;
+mod saved_objects;
 mod secret_store;
 mod shared_gateway;
 mod statuses;

@@ -22,6 +22,8 @@ pub struct MockState {
     pub forbidden: BTreeSet<&'static str>,
     /// A namespace in which all requests receive 403.
     pub forbidden_namespace: Option<&'static str>,
+    /// The `binaryData` of the ConfigMaps in which the controller may save objects, by name.
+    pub saved_objects: BTreeMap<&'static str, Value>,
     /// The version of the gateway document.
     pub version: u64,
     /// Every part that a controller has applied, in order.
@@ -155,6 +157,16 @@ impl MockState {
         match method {
             _ if self.forbidden.contains(kind) => failure(403, "Forbidden"),
             _ if namespace.is_some() && namespace == self.forbidden_namespace => failure(403, "Forbidden"),
+            _ if path.contains("/configmaps/") => match self.saved_objects.get_mut(kind) {
+                Some(data) => {
+                    if method == "PATCH" {
+                        *data = body["binaryData"].clone();
+                        data.as_object_mut().unwrap().retain(|_, value| !value.is_null());
+                    }
+                    (200, json!({ "metadata": { "name": kind }, "binaryData": data }))
+                }
+                None => failure(404, "NotFound"),
+            },
             "GET" if path.contains("/leases/") => failure(404, "NotFound"),
             "GET" => {
                 let name = query.split_once("metadata.name%3D").and_then(|(_, rest)| rest.split('&').next());

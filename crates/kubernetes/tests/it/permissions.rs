@@ -196,12 +196,61 @@ fn a_restart_without_the_permission_for_endpoint_slices_keeps_the_instances() {
     let controller = servers.start_controller_with(&arguments);
     servers.wait_until(|state| !state.parts.is_empty());
     drop(controller);
-    let instances = servers.update(|state| {
+    let (instances, applied) = servers.update(|state| {
         state.forbidden.insert("endpointslices");
-        state.instances.clone()
+        (state.instances.clone(), state.parts.len())
     });
     let _controller = servers.start_controller_with(&arguments);
-    servers
-        .wait_until(|state| state.log.iter().any(|line| line.contains("objects of the kind EndpointSlice")));
+    servers.wait_until(|state| state.parts.len() > applied);
     servers.update(|state| assert_eq!(state.instances, instances));
+}
+
+#[test]
+fn a_restart_without_any_permission_for_routes_does_not_remove_the_protection_of_a_grpc_route() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| {
+        for (kind, spec) in [
+            ("gateways", "gatewayClassName: gogate, listeners: [{ name: web, protocol: HTTP, port: 80 }]"),
+            ("grpcroutes", "parentRefs: [{ name: dns }], rules: [{ matches: [{ method: { service: Admin } }], filters: [{ type: ExtensionRef }] }]"),
+        ] {
+            set_object(state, kind, &format!("metadata: {{ name: dns, namespace: shop }}\nspec: {{ {spec} }}"));
+        }
+    });
+    let arguments = ["--watch-namespaces", "shop"];
+    let controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| state.forbidden.extend(["grpcroutes", "httproutes"]));
+    let _controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| state.log.iter().any(|line| line.contains("objects of the kind GRPCRoute")));
+    servers.update(|state| assert!(state.parts.iter().all(|part| part.to_string().contains("/Admin"))));
+}
+
+#[test]
+fn a_backend_receives_no_requests_while_its_tls_policies_are_unknown() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| {
+        state.forbidden.insert("backendtlspolicies");
+        for (kind, spec) in [
+            ("gateways", "gatewayClassName: gogate, listeners: [{ name: web, protocol: HTTP, port: 80 }]"),
+            ("services", "ports: [{ port: 80 }]"),
+            (
+                "httproutes",
+                "parentRefs: [{ name: dns }], rules: [{ backendRefs: [{ name: dns, port: 80 }] }]",
+            ),
+        ] {
+            set_object(
+                state,
+                kind,
+                &format!("metadata: {{ name: dns, namespace: shop }}\nspec: {{ {spec} }}"),
+            );
+        }
+    });
+    let _controller = servers.start_controller_with(&["--watch-namespaces", "shop"]);
+    servers.wait_until(|state| !state.parts.is_empty());
+    servers.update(|state| {
+        assert!(state.parts[0]["services"].is_null(), "{}", state.parts[0]);
+        state.forbidden.clear();
+    });
+    servers.wait_until(|state| state.parts.last().unwrap()["services"].is_object());
 }

@@ -198,3 +198,27 @@ fn a_changed_password_in_a_full_store_takes_the_space_of_its_previous_value() {
     });
     servers.update(|state| assert!(state.parts.iter().all(|part| certificate_of(part, 1).is_string())));
 }
+
+#[test]
+fn a_served_certificate_stays_while_the_owner_of_its_host_waits_for_a_secret() {
+    let servers = servers_with_sites(1);
+    servers.update(|state| {
+        let mut owner = manifest("Prefix n0.shop.test/home web", &[]);
+        owner["metadata"] =
+            json!({ "name": "home", "namespace": "owner", "creationTimestamp": "1999-01-01T00:00:00Z" });
+        state.objects.get_mut("ingresses").unwrap().push(owner);
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().is_some_and(|part| certificate_of(part, 0).is_string()));
+    drop(controller);
+    servers.update(|state| {
+        state.objects.get_mut("ingresses").unwrap()[1]["spec"]["tls"] = json!([{ "secretName": "pending" }]);
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        state.events.iter().any(|event| event.contains("certificate of another Ingress"))
+    });
+    servers.update(|state| {
+        assert_eq!(certificate_of(state.parts.last().unwrap(), 0), certificate_of(&state.parts[0], 0));
+    });
+}

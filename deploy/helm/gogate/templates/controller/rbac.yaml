@@ -22,10 +22,13 @@
 {{- end }}
 {{- end }}
 
-{{/* The rules for the release's namespace, which contains the Lease and the Services of Gateways. */}}
+{{/* The rules for the release's namespace, which contains the Lease, the Services of Gateways and the saved objects. */}}
 {{- define "gogate.controller.releaseRules" -}}
 - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update] }
 - { apiGroups: [""], resources: [services], verbs: [list, watch, create, patch, delete] }
+{{- range .Values.controller.watchNamespaces }}
+- { apiGroups: [""], resources: [configmaps], resourceNames: [{{ include "gogate.controller.name" $ }}-{{ . }}], verbs: [get, patch] }
+{{- end }}
 {{- end }}
 
 {{/* The rule for the default certificate, if its namespace is not watched. */}}
