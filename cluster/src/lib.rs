@@ -91,6 +91,8 @@ pub use node::leases::{Lease, LeaseTracker, Leases};
 pub use node::member_watch::MemberEvent;
 pub use node::portable_backup::{BackupAttachment, PortableBackup};
 pub use node::readiness::DryRun;
+#[doc(hidden)]
+pub use node::restore::RestoredUsage;
 pub use node::restore::{RestoreOptions, RestoreProgress, RestoreTimeout, RunningRestore};
 pub use node::status::{BudgetReport, Member, MemberReport, Status};
 pub use recovery::{

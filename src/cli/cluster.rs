@@ -100,6 +100,9 @@ pub(super) enum ClusterCommand {
         /// Also undo the revocations, bans, deletions and changes of secrets since the backup
         #[arg(long)]
         revive_withdrawn: bool,
+        /// Keep the usage and the credits that the cluster has recorded since the backup
+        #[arg(long)]
+        keep_usage: bool,
         /// List what the restore would remove and open, without restoring anything
         #[arg(long)]
         dry_run: bool,
@@ -225,12 +228,13 @@ impl ClusterCommand {
                 })
             }
             Self::Backup { file, stale } => backup(client, output, &file, stale).await,
-            Self::Restore { file, force, without_secrets, revive_withdrawn, dry_run } => {
+            Self::Restore { file, force, without_secrets, revive_withdrawn, keep_usage, dry_run } => {
                 let call = Request::new(operations::cluster::RESTORE, [])
                     .query("timeout", RESTORE_SERVER_TIMEOUT)
                     .flag("dry_run", dry_run)
                     .flag("force", force)
                     .flag("without_secrets", without_secrets)
+                    .flag("keep_usage", keep_usage)
                     .flag("revive_withdrawn", revive_withdrawn);
                 restore(client, output, &file, call, dry_run).await
             }

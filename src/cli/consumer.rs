@@ -242,22 +242,8 @@ impl Settings {
             quota: self.quota,
             plan_quota: self.plan_quota.then_some(true),
         };
-        let overage = async || {
-            let changes_quota = self.quota.is_some() || self.plan_quota;
-            let call = Some(Request::new(operations::consumers::GET_USAGE, [&self.name]))
-                .filter(|_| changes_quota)?;
-            get(client, &call).await.ok().map(|usage| (usage.overage, usage.used))
-        };
-        let before = overage().await;
         let call = Request::new(operations::consumers::SET, [&self.name]).json(&json!(settings)).once();
         let (consumer, value) = fetch(client, &call).await?;
-        if let Some(((old, used_before), (new, used))) = before.zip(overage().await)
-            && let added @ 1.. = new.saturating_sub(old).saturating_sub(used.saturating_sub(used_before))
-        {
-            eprintln!(
-                "warning: {added} earlier requests of this period now count as overage; if they must not be billed, restore the quota until the period ends"
-            );
-        }
         show(output, &value, || consumers_table(&[consumer]))
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     error::ManageError,
     node::{
         backup::Backup,
-        restore::{self, RestoreOptions, RestoreProgress, RestoreTimeout, RunningRestore},
+        restore::{self, RestoreOptions, RestoreProgress, RestoreTimeout, RestoredUsage, RunningRestore},
     },
 };
 
@@ -40,7 +40,7 @@ impl Cluster {
     pub async fn restore(&self, backup: Backup, force: bool, timeout: Duration) -> Result<u64, ManageError> {
         self.commit_restore(
             backup,
-            RestoreOptions { force, revives_withdrawn: false },
+            (RestoreOptions { force, revives_withdrawn: false }, RestoredUsage::OfBackup),
             RestoreTimeout::Total(timeout),
         )
         .await
@@ -54,16 +54,28 @@ impl Cluster {
         options: RestoreOptions,
         timeout: RestoreTimeout,
     ) -> Result<u64, ManageError> {
+        self.restore_with_usage(backup, options, RestoredUsage::OfBackup, timeout).await
+    }
+
+    /// Like [`Self::restore_with`], with a choice of the usage that consumers have afterwards.
+    #[doc(hidden)]
+    pub async fn restore_with_usage(
+        &self,
+        backup: Backup,
+        options: RestoreOptions,
+        usage: RestoredUsage,
+        timeout: RestoreTimeout,
+    ) -> Result<u64, ManageError> {
         if !options.revives_withdrawn {
             restore::check_withdrawals_can_be_kept(&self.node(), &backup)?;
         }
-        self.commit_restore(backup, options, timeout).await
+        self.commit_restore(backup, (options, usage), timeout).await
     }
 
     fn commit_restore(
         &self,
         backup: Backup,
-        options: RestoreOptions,
+        options: (RestoreOptions, RestoredUsage),
         timeout: RestoreTimeout,
     ) -> BoxFuture<'_, Result<u64, ManageError>> {
         Box::pin(async move {

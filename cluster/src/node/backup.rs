@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use gogate_consumers::{Catalog, Ledger, internal::TargetUsage};
+use gogate_consumers::{Catalog, Ledger, internal::LedgerAdditions};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -126,8 +126,8 @@ impl Backup {
     /// Returns the oldest file version that can hold the backup.
     pub(super) fn file_version(&self) -> u8 {
         let has_consumer_state = self.consumers.restore_items().next().is_some();
-        let has_target_usage = *self.consumers.ledger.target_usage() != TargetUsage::default();
-        if has_target_usage || self.records.iter().any(is_past_withdrawal) {
+        let has_additions = *self.consumers.ledger.additions() != LedgerAdditions::default();
+        if has_additions || self.records.iter().any(is_past_withdrawal) {
             VERSION_WITH_WITHDRAWALS
         } else if self.consumers.ledger != Ledger::default()
             || self.consul.iter().any(|(_, details)| !details.tagged_addresses.is_empty())
@@ -161,7 +161,7 @@ impl Backup {
                 match version {
                     VERSION_WITH_RECORDS => encode_body(&with_records),
                     VERSION_WITH_LEDGER => encode_body(&with_ledger),
-                    _ => encode_body(&(with_ledger, withdrawals, self.consumers.ledger.target_usage())),
+                    _ => encode_body(&(with_ledger, withdrawals, self.consumers.ledger.additions())),
                 }
             }
         };
@@ -212,10 +212,10 @@ impl Backup {
             TaggedAddresses::attach(addresses, &mut backup.consul);
             backup
         };
-        let with_withdrawals = |(rest, withdrawals, targets): (_, Vec<RecordWrite>, TargetUsage)| {
+        let with_withdrawals = |(rest, withdrawals, additions): (_, Vec<RecordWrite>, LedgerAdditions)| {
             let mut backup = with_ledger(rest);
             backup.records.extend(withdrawals);
-            backup.consumers.ledger.set_target_usage(targets);
+            backup.consumers.ledger.set_additions(additions);
             backup
         };
         let decoded =

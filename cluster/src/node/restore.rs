@@ -6,7 +6,7 @@ use std::{
 };
 
 use gogate_backoff::Backoff;
-use gogate_consumers::{Ledger, RestoreItem, internal::TargetUsage};
+use gogate_consumers::{Ledger, RestoreItem, internal::LedgerAdditions};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -43,6 +43,14 @@ pub struct RestoreOptions {
     pub force: bool,
     /// Whether consumers, keys, bans and stored secrets return to the backup's state even if that gives access back.
     pub revives_withdrawn: bool,
+}
+
+/// The usage and the credits that consumers have after a restore.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestoredUsage {
+    OfBackup,
+    OfCluster,
 }
 
 /// The time limit of a restore.
@@ -200,7 +208,7 @@ pub(crate) fn check_withdrawals_can_be_kept(node: &Node, backup: &Backup) -> Res
 pub(crate) async fn restore(
     node: &Node,
     mut backup: Backup,
-    RestoreOptions { force, revives_withdrawn }: RestoreOptions,
+    (RestoreOptions { force, revives_withdrawn }, usage): (RestoreOptions, RestoredUsage),
     timeout: RestoreTimeout,
     report: impl Fn(RestoreProgress),
 ) -> Result<u64, ManageError> {
@@ -216,8 +224,8 @@ pub(crate) async fn restore(
         backup.records.retain(|record| !is_past_withdrawal(record));
     }
     if node.replica.read(State::format) < TARGET_USAGE_SINCE {
-        // The tokens remain in the usage by model, like all tokens that are recorded in these formats.
-        backup.consumers.ledger.set_target_usage(TargetUsage::default());
+        // The tokens remain in the usage by model, like all tokens that are recorded in these formats. They record no overage either.
+        backup.consumers.ledger.set_additions(LedgerAdditions::default());
     }
     let mut steps = backup.into_restore_steps(force);
     if node.replica.read(State::format) < TAGGED_ADDRESSES_SINCE {
@@ -226,6 +234,18 @@ pub(crate) async fn restore(
     }
     if node.replica.read(State::format) >= WITHDRAWALS_SINCE {
         steps.insert(1, RestoreStep::Terms(terms));
+    }
+    if usage == RestoredUsage::OfCluster
+        && let Some(last) = steps.last_mut()
+        && let RestoreStep::Finish { instances, versions, index } = *last
+    {
+        if node.replica.read(State::format) < TARGET_USAGE_SINCE {
+            return Err(ManageError::Refused(format!(
+                "a restore can keep the usage only in storage format {TARGET_USAGE_SINCE}: upgrade every node and run \
+                 `gogate cluster upgrade --finish` first"
+            )));
+        }
+        *last = RestoreStep::FinishKeepingUsage { instances, versions, index };
     }
     let propose = |command, timeout| node.proposer.propose(vec![command], timeout);
     commit_restore_steps(steps, timeout, propose, report).await

@@ -1,8 +1,7 @@
 //! Items that only gogate's own crates use. They may change in any release.
 
 pub use crate::state::{
-    removals::Deletion,
-    target_usage::{BatchWithTargets, TargetUsage},
+    ledger_additions::LedgerAdditions, removals::Deletion, target_usage::BatchWithTargets,
 };
 use crate::target::Identity;
 

@@ -91,7 +91,15 @@ impl Period {
     /// Returns the Unix time at which the next period begins.
     #[must_use]
     pub fn end_ms(self) -> u64 {
-        Self { number: self.number.saturating_add(1), ..self }.start_ms()
+        self.next().start_ms()
+    }
+
+    pub(crate) fn next(self) -> Self {
+        Self { number: self.number.saturating_add(1), ..self }
+    }
+
+    pub(crate) fn first_hour(self) -> Hour {
+        Hour::at(self.start_ms())
     }
 
     /// Returns the period that lies `count` periods before this one.

@@ -419,3 +419,100 @@ fn late_reports_and_refunds_count_under_the_plan_and_before_the_reset_of_their_a
         }
     }
 }
+
+/// The tests of overage need the storage format 9, and quotas of their own.
+impl Books {
+    fn with_quota(unit: PeriodUnit, requests: u64) -> Self {
+        let mut books = Self::with_acme();
+        books.state.enable_transitions();
+        books.move_to_with_quota(0, unit, requests);
+        books
+    }
+
+    fn move_to_with_quota(&mut self, hours: u64, unit: PeriodUnit, requests: u64) {
+        self.hours = hours;
+        let quotas = [("free".to_owned(), PlanQuota { unit, requests: Some(requests), tokens: None })].into();
+        let step = CalendarStep { now: hour(hours), final_before: hour(hours), quotas };
+        self.apply(ConsumerChange::AdvanceCalendar(step)).unwrap();
+    }
+
+    fn overage(&self, period: Period) -> u64 {
+        let catalog = self.state.catalog();
+        let quota =
+            |plan: &str, period| catalog.ledger.calendar().quotas_at_end_of(period)?.get(plan).copied();
+        let consumers = catalog.current_and_deleted_after("");
+        consumers.map(|consumer| catalog.overage(consumer, ("free", period), quota)[0]).sum()
+    }
+
+    fn restore(&mut self, backup: &gogate_consumers::Catalog) {
+        self.state.buffer_restored(backup.restore_items().collect()).unwrap();
+        self.state.finish_restore();
+    }
+}
+
+#[test]
+fn a_month_adds_up_the_overage_of_all_its_hours_or_days() {
+    for (unit, hours_per_period) in [(PeriodUnit::Hour, 1), (PeriodUnit::Day, 24)] {
+        let (mut books, mut expected) = (Books::with_quota(unit, 10), 0);
+        let mut random = StdRng::seed_from_u64(hours_per_period);
+        for start in (0..HOURS_IN_FEBRUARY).step_by(hours_per_period as usize) {
+            books.move_to_with_quota(start, unit, 10);
+            assert_eq!(books.overage(february()), expected);
+            let requests = random.random_range(0..20);
+            books.use_now(requests);
+            expected += requests.saturating_sub(10);
+            assert_eq!(books.overage(february()), expected);
+        }
+        books.apply(ConsumerChange::Delete("acme".into())).unwrap();
+        // The clock is set back once, which opens the last period again.
+        for hours in [HOURS_IN_FEBRUARY, HOURS_IN_FEBRUARY - 1, HOURS_IN_FEBRUARY + 1] {
+            books.move_to_with_quota(hours, unit, 10);
+            assert_eq!(books.overage(february()), expected);
+        }
+        books.restore(&books.state.catalog().clone());
+        assert_eq!(books.overage(february()), expected);
+    }
+}
+
+#[test]
+fn a_lower_quota_turns_only_later_requests_into_overage() {
+    let edit_plan = |books: &mut Books| books.move_to_with_quota(1, PeriodUnit::Month, 10);
+    let set_own_quota =
+        |books: &mut Books| _ = books.apply(ConsumerChange::SetQuota("acme".into(), Some(10))).unwrap();
+    for lower in [edit_plan, set_own_quota] {
+        for (used, earlier_overage) in [(60, 0), (130, 30)] {
+            let mut books = Books::with_quota(PeriodUnit::Month, 100);
+            books.use_now(used);
+            lower(&mut books);
+            assert_eq!(books.overage(february()), earlier_overage);
+            books.use_now(5);
+            assert_eq!(books.overage(february()), earlier_overage + 5);
+            books.credit("reset", None).unwrap();
+            books.use_now(12);
+            assert_eq!(books.overage(february()), 2);
+        }
+    }
+}
+
+#[test]
+fn a_restore_that_keeps_the_usage_changes_no_final_period() {
+    let mut books = Books::with_quota(PeriodUnit::Month, 100);
+    books.put("deleted", "free");
+    books.report(books.id("deleted"), 0, 3, BatchDetails::default());
+    let backup = books.state.catalog().clone();
+    books.apply(ConsumerChange::Delete("deleted".into())).unwrap();
+    books.put("acme", "pro");
+    books.put("late", "free");
+    books.report(books.id("late"), 0, 7, BatchDetails::default());
+    books.use_now(20);
+    books.move_to(HOURS_IN_FEBRUARY);
+    books.use_now(2);
+    let (previous, exported) = (books.state.catalog().clone(), books.export(february()));
+    books.restore(&backup);
+    books.state.keep_usage_of(&previous);
+    assert_eq!(books.export(february()), exported);
+    books.use_now(1);
+    let march = books.export(hour(HOURS_IN_FEBRUARY).period(PeriodUnit::Month));
+    assert_eq!(march.iter().map(|(name, _)| &**name).collect::<Vec<_>>(), ["acme", "deleted"]);
+    assert_eq!(by_plan(&march[0].1), [("pro", 2), ("free", 1)]);
+}

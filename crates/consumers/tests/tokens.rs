@@ -493,10 +493,10 @@ fn a_restore_keeps_the_past_targets_of_deleted_consumers_with_the_same_name() {
     nodes.state.buffer_restored(items).unwrap();
 
     let bytes =
-        postcard::to_stdvec(&(&nodes.state, nodes.state.ledgers(), nodes.state.target_usage())).unwrap();
+        postcard::to_stdvec(&(&nodes.state, nodes.state.ledgers(), nodes.state.ledger_additions())).unwrap();
     let (mut loaded, ledgers, targets): (ConsumerState, _, _) = postcard::from_bytes(&bytes).unwrap();
     loaded.load_ledgers(ledgers);
-    loaded.load_target_usage(targets);
+    loaded.load_ledger_additions(targets);
     assert_eq!(loaded, nodes.state);
 
     nodes.state.finish_restore();
@@ -505,7 +505,7 @@ fn a_restore_keeps_the_past_targets_of_deleted_consumers_with_the_same_name() {
     let rows: Vec<_> = ids.iter().map(|id| nodes.targets(*id, february)).collect();
     assert_eq!(rows, [["first 1 7 4 2 3"], ["second 1 7 4 2 3"], ["third 1 7 4 2 3"]]);
     nodes.apply(ConsumerChange::Erase("acme".into()));
-    assert_eq!(nodes.state.target_usage(), ConsumerState::default().target_usage());
+    assert_eq!(nodes.state.ledger_additions(), ConsumerState::default().ledger_additions());
 }
 
 #[test]

@@ -371,6 +371,15 @@ pub enum RestoreStep {
     Terms(RestoreTerms),
     /// A batch of tagged addresses, for instances whose Consul attributes have been received.
     TaggedAddresses(TaggedAddressesList),
+    /// Like [`Self::Finish`], but the usage and the credits that the cluster has recorded stay.
+    FinishKeepingUsage {
+        /// The expected number of instances.
+        instances: u64,
+        /// The expected number of document versions.
+        versions: u64,
+        /// The state's change counter when the backup was taken.
+        index: u64,
+    },
 }
 
 /// Determines how a restore treats the access that the cluster has withdrawn.

@@ -77,7 +77,10 @@ pub fn estimated_size(command: &Command) -> usize {
                 RestoreStep::Records(writes) => writes.iter().map(RecordWrite::size).sum(),
                 RestoreStep::Instances(instances) => instances.iter().map(instance_size).sum(),
                 RestoreStep::Document(version) => version.content.len() + version.by.len(),
-                RestoreStep::Begin { .. } | RestoreStep::Terms(_) | RestoreStep::Finish { .. } => 0,
+                RestoreStep::Begin { .. }
+                | RestoreStep::Terms(_)
+                | RestoreStep::Finish { .. }
+                | RestoreStep::FinishKeepingUsage { .. } => 0,
             },
         }
 }

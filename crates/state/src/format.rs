@@ -19,7 +19,7 @@
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
 //! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back |
 //! | 8 | [`RestoreStep::Terms`]; compressed uploads; the tagged addresses of instances; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6 |
-//! | 9 | [`Command::TrimHistory`]; [`Command::Described`], the sources of versions and the revisions of parts; the recent plan changes and resets of consumers; past withdrawals in backups; [`Command::RecordUsage`] and the usage by target. Everything else that the next release adds shares this number |
+//! | 9 | [`Command::TrimHistory`]; [`Command::Described`], the sources of versions and the revisions of parts; the recent plan changes and resets of consumers; past withdrawals in backups; [`Command::RecordUsage`] and the usage by target; the records of overage; [`RestoreStep::FinishKeepingUsage`]. Everything else that the next release adds shares this number |
 //! | 10 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use gogate_consumers::RestoreItem;
@@ -84,7 +84,9 @@ impl Command {
             Self::ReplaceInstances { .. } => INSTANCE_SETS_SINCE,
             Self::PutDelta { .. } => DELTAS_SINCE,
             Self::EditDocument { .. } => EDITS_SINCE,
-            Self::TrimHistory { .. } | Self::Described { .. } => 9,
+            Self::TrimHistory { .. }
+            | Self::Described { .. }
+            | Self::Restore { step: RestoreStep::FinishKeepingUsage { .. }, .. } => 9,
             Self::RaiseFormat { to } => *to,
             Self::Lease(grants) if grants.iter().any(has_wildcard_lease) => WILDCARD_LEASE_SINCE_FORMAT,
             Self::Lease(_) => 4,
@@ -98,7 +100,7 @@ impl Command {
             Self::Seal(_) | Self::Restore { step: RestoreStep::Sealed { .. }, .. } => SEALED_SINCE,
             Self::RecordUsage(_) => TARGET_USAGE_SINCE,
             Self::Restore { step: RestoreStep::Consumers(items), .. }
-                if items.iter().any(RestoreItem::is_target_usage) =>
+                if items.iter().any(RestoreItem::is_ledger_addition) =>
             {
                 TARGET_USAGE_SINCE
             }

@@ -155,7 +155,8 @@ impl RestoreTracker {
             RestoreStep::Consumers(items) => return RestoreProgress::Consumers(items),
             RestoreStep::Records(writes) => return RestoreProgress::Records(writes),
             RestoreStep::Terms(terms) => return RestoreProgress::Terms(terms),
-            RestoreStep::Finish { instances, versions, index } => {
+            RestoreStep::Finish { instances, versions, index }
+            | RestoreStep::FinishKeepingUsage { instances, versions, index } => {
                 let complete = gathered.instances.len() as u64 == instances
                     && gathered.versions.len() as u64 == versions;
                 return match self.gathered.take() {

@@ -30,6 +30,7 @@ impl State {
         if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !forced) {
             return Outcome::Refused(refusal);
         }
+        let keeps_usage = matches!(step, RestoreStep::FinishKeepingUsage { .. });
         match self.restores.apply_step(restore, part, step, now_ms, self.format()) {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
@@ -74,11 +75,15 @@ impl State {
                 let Ok(past_withdrawals) = self.take_past_withdrawals() else {
                     return Outcome::Refused(Refusal::RestoreLost);
                 };
+                let previous_catalog = self.consumers.catalog().clone();
                 // Restore the consumers first, because no later part of the restore can be refused.
                 let report = match self.restore_consumers_and_secrets() {
                     Ok(report) => report,
                     Err(refusal) => return Outcome::Refused(Refusal::Consumer(refusal)),
                 };
+                if keeps_usage {
+                    self.consumers.keep_usage_of(&previous_catalog);
+                }
                 // Move the change counter past the registration numbers (epochs) of all restored instances,
                 // because new registrations are numbered from that counter.
                 let newest = gathered.instances.iter().map(|instance| instance.epoch).max().unwrap_or(0);

@@ -180,7 +180,7 @@ pub fn encode_state(state: &StateSnapshot) -> Bytes {
     if format >= 9 {
         bytes = append_encoded(bytes, state.consumers.transitions());
         bytes = append_encoded(bytes, &state.documents.descriptions(&state.versions));
-        bytes = append_encoded(bytes, &state.consumers.target_usage());
+        bytes = append_encoded(bytes, &state.consumers.ledger_additions());
     }
     #[cfg(feature = "next-format")]
     if format >= 10 {
@@ -234,7 +234,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
     if format >= 9 {
         state.consumers.load_transitions(take_section(bytes)?);
         state.documents.load_descriptions(take_section(bytes)?);
-        state.consumers.load_target_usage(take_section(bytes)?);
+        state.consumers.load_ledger_additions(take_section(bytes)?);
     }
     state.registry.set_consul_details(consul);
     state.restores.set_consul_details(restored_consul);

@@ -115,15 +115,16 @@ impl UsageOptions {
         show(output, &value, || self.table(&all))
     }
 
-    /// Overage exists only in the periods of a plan's own length, so an export of other periods shows 0.
+    /// A plan's overage cannot be divided among periods that are shorter than the plan's own, so an export of those shows 0.
     async fn warn_about_omitted_overage(&self, client: &Client) {
         let Some(per) = &self.per else { return };
         let plans = fetch(client, &Request::new(operations::consumers::LIST_PLANS, [])).await;
         for api::Plan { name, quota_per, soft_quota, .. } in plans.map(|(plans, _)| plans).unwrap_or_default()
         {
-            if soft_quota && quota_per != *per {
+            let length = |unit: &str| ["hour", "day", "month"].iter().position(|own| *own == unit);
+            if soft_quota && length(per) < length(&quota_per) {
                 eprintln!(
-                    "warning: this export lacks the overage of the plan `{name}`: export that plan with --per {quota_per}, of which only 13 earlier periods are stored"
+                    "warning: this export lacks the overage of the plan `{name}`: export that plan with --per {quota_per}"
                 );
             }
         }

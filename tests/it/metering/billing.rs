@@ -231,20 +231,31 @@ fn a_removed_node_reports_its_usage_when_it_stops() {
 }
 
 #[test]
-fn commands_warn_if_a_lower_quota_or_a_longer_period_distorts_the_overage() {
+fn the_monthly_export_has_the_overage_of_a_daily_quota() {
     let cluster = start();
     cluster.apply(0, &DOCUMENT.replace("soft_quota: true", "soft_quota: true, quota_per: day"));
+    assert_eq!(statuses(&cluster, &new_key(&cluster, "acme", "soft")), [200; 5]);
+    await_usage(&cluster, "acme", 5);
+    let export = |per: &str| cluster.cli(Some(0), &["consumer", "usage", "--csv", "--by-plan", "--per", per]);
+    let (_, rows, warnings) = export("month");
+    assert!(rows.contains(",0,3,false,false") && warnings.is_empty(), "{rows}{warnings}");
+    assert!(export("hour").2.contains("export that plan with --per day"));
+}
+
+#[test]
+fn a_restore_with_keep_usage_changes_no_bill() {
+    let cluster = start();
     let key = new_key(&cluster, "acme", "soft");
-    let warnings = |line: &str| cluster.cli(Some(0), &line.split(' ').collect::<Vec<_>>()).2;
-    assert_eq!(warnings("consumer set acme --quota 100"), "");
+    let backup = cluster.dir.path().join("backup").display().to_string();
+    cli(&cluster, &format!("cluster backup {backup}"));
     assert_eq!(statuses(&cluster, &key), [200; 5]);
     await_usage(&cluster, "acme", 5);
-    assert!(
-        warnings("consumer set acme --plan-quota")
-            .contains("3 earlier requests of this period now count as overage")
-    );
-    assert!(
-        warnings("consumer usage --csv --by-plan --per month").contains("export that plan with --per day")
-    );
-    assert_eq!(warnings("consumer usage --csv --by-plan --per day"), "");
+    let before = invoice_rows(&cluster);
+    let warnings =
+        |flags: &[&str]| cluster.cli(Some(0), &[&["cluster", "restore", &backup], flags].concat()).2;
+    assert!(warnings(&["--dry-run"]).contains("5 requests of acme; a restore with --keep-usage"));
+    assert!(!warnings(&["--force", "--keep-usage"]).contains("requests of acme"));
+    assert_eq!(invoice_rows(&cluster), before);
+    assert_eq!(statuses(&cluster, &key), [200; 5]);
+    await_usage(&cluster, "acme", 10);
 }

@@ -13,8 +13,8 @@ use std::{
 
 use gogate_cluster::state::{Command, Outcome, State};
 use gogate_consumers::{
-    Amounts, BatchDetails, CalendarStep, Catalog, ConsumerChange, ConsumerUpdate, Credit, Hour, Period,
-    PeriodUnit, Receipt, Reporter, Statement, UsageReport,
+    Amounts, BatchDetails, CalendarStep, Catalog, Consumer, ConsumerChange, ConsumerUpdate, Credit, Hour,
+    Period, PeriodUnit, PlanQuota, Receipt, Reporter, Statement, UsageReport,
 };
 use rand::{Rng, seq::IndexedRandom};
 use tokio::task::spawn_local;
@@ -35,7 +35,11 @@ const DELETED: &str = "billed-deleted";
 /// The number of different credits, each of one request. It is small, so that the nodes repeat each other's credits.
 const CREDITS: u32 = 12;
 
-type Export = Vec<(Arc<str>, Statement)>;
+/// The quota of both plans, which two reports in one hour exceed.
+const QUOTA: PlanQuota = PlanQuota { unit: PeriodUnit::Hour, requests: Some(15), tokens: None };
+
+/// The name, the statement and the overage under the last plan of each consumer.
+type Export = Vec<(Arc<str>, Statement, [u64; 2])>;
 
 #[derive(Default)]
 pub struct BillingWorkload {
@@ -59,7 +63,12 @@ fn export(catalog: &Catalog, period: Period) -> Export {
         .current_and_deleted_after("")
         .filter(|consumer| [CREDITED, DELETED].contains(&&*consumer.name));
     let billed = own.filter(|consumer| catalog.is_billed_in(consumer, period));
-    billed.map(|consumer| (consumer.name.clone(), catalog.statement(consumer, period))).collect()
+    let row = |consumer: &Arc<Consumer>| {
+        let statement = catalog.statement(consumer, period);
+        let overage = catalog.overage(consumer, (&statement.settings.plan, period), |_, _| Some(QUOTA));
+        (consumer.name.clone(), statement, overage)
+    };
+    billed.map(row).collect()
 }
 
 async fn commit(client: &Client, change: ConsumerChange) -> Option<Receipt> {
@@ -101,7 +110,7 @@ impl BillingWorkload {
                     // A command can be delayed by several of these short hours, and must not look like a clock that was set back.
                     now: Hour::at((INITIAL_UNIX_TIME + Duration::from_secs(7 * 24 * 3600)).as_millis() as u64),
                     final_before: calendar_hour(0),
-                    quotas: BTreeMap::new(),
+                    quotas: ["free", "pro"].map(|plan| (plan.to_owned(), QUOTA)).into(),
                 }),
                 (Some(consumer), _) => ConsumerChange::Batch(
                     UsageReport { reporter, sequence, hour, counts: vec![(consumer.id, 10)] },

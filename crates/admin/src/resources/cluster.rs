@@ -103,6 +103,10 @@ pub(super) const CALLS: &[Call] = &[
                 "Leaves out the old cluster's certificates and stored secrets, whose key is lost.",
             ),
             boolean_parameter(
+                "keep_usage",
+                "Keep the usage and the credits that the cluster has recorded since the backup.",
+            ),
+            boolean_parameter(
                 "revive_withdrawn",
                 "Also undo the revocations, bans, deletions and changes of secrets since the backup.",
             ),

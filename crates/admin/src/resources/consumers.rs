@@ -11,7 +11,6 @@ mod import;
 mod input;
 mod keys;
 pub(crate) mod metrics;
-mod overage;
 mod snapshot;
 mod usage;
 mod usage_watch;

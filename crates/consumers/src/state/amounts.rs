@@ -34,6 +34,10 @@ impl Amounts {
         [self.requests, self.input_tokens, self.output_tokens]
     }
 
+    pub(super) fn requests_and_tokens(self) -> [u64; 2] {
+        [self.requests, self.tokens()]
+    }
+
     pub(super) fn plus(self, other: Self) -> Self {
         self.combine(other, u64::saturating_add)
     }

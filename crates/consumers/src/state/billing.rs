@@ -196,6 +196,11 @@ impl Catalog {
         self.usage.subtract(consumer, period, subtracted.requests);
         self.ledger.input_tokens.subtract(consumer, period, subtracted.input_tokens);
         self.ledger.output_tokens.subtract(consumer, period, subtracted.output_tokens);
+        self.ledger.additions.overage.limit_covered(
+            consumer,
+            period,
+            used.minus(subtracted).requests_and_tokens(),
+        );
         if self.ledger.accounts.get(&consumer).is_some() {
             self.ledger.change_account(consumer, |account| {
                 account.limit_former_plans(period, used.minus(subtracted));

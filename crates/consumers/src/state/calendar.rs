@@ -60,6 +60,10 @@ impl Calendar {
         self.earlier_quotas.first_after(period).or(self.quotas.as_ref()).map(|quotas| &**quotas)
     }
 
+    pub(super) fn current_quotas(&self) -> Option<&PlanQuotas> {
+        self.quotas.as_deref()
+    }
+
     /// Returns whether `step` would change the calendar.
     #[must_use]
     pub fn needs(&self, step: &CalendarStep) -> bool {

@@ -10,9 +10,9 @@ use super::{
     consumer::{Consumer, new_consumer_id},
     directory::Directory,
     ledger::{Ledger, LedgerEntries, Lifetime},
+    ledger_additions::ExportedAdditions,
     recent_map::RecentMap,
     refusal::ConsumerRefusal,
-    target_usage::ExportedTargets,
     usage::{ConsumerUsage, Usage},
 };
 
@@ -48,8 +48,8 @@ enum Item {
     LedgerEntries(Arc<str>, Box<LedgerEntries>),
     DeletedConsumer(Arc<Consumer>, Option<ConsumerUsage>, Box<LedgerEntries>),
     Calendar(Arc<Calendar>),
-    /// The usage by target of the current or deleted consumer with this name that was added last.
-    TargetUsage(Arc<str>, ExportedTargets),
+    /// The additions to the ledger for the current or deleted consumer with this name that was added last.
+    Additions(Arc<str>, Box<ExportedAdditions>),
 }
 
 impl RestoreItem {
@@ -59,11 +59,11 @@ impl RestoreItem {
         !matches!(self.0, Item::Consumer(..) | Item::Ban(..) | Item::RevokedKey(_))
     }
 
-    /// Returns whether the item holds usage by target.
+    /// Returns whether the item holds additions to the ledger.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_target_usage(&self) -> bool {
-        matches!(self.0, Item::TargetUsage(..))
+    pub fn is_ledger_addition(&self) -> bool {
+        matches!(self.0, Item::Additions(..))
     }
 
     /// Returns an estimate of the encoded size.
@@ -76,7 +76,7 @@ impl RestoreItem {
             Item::LedgerEntries(name, entries) => name.len() + entries.bytes(),
             Item::DeletedConsumer(consumer, _, entries) => consumer.bytes() + entries.bytes(),
             Item::Calendar(_) => size_of::<Calendar>(),
-            Item::TargetUsage(name, targets) => name.len() + targets.bytes(),
+            Item::Additions(name, additions) => name.len() + additions.bytes(),
         }
     }
 }
@@ -111,20 +111,21 @@ impl Catalog {
         let deleted = self.ledger.deleted.after("").flat_map(|consumer| {
             let entries = Box::new(self.ledger.export(consumer));
             let item = Item::DeletedConsumer(consumer.clone(), self.usage.export(consumer.id), entries);
-            [item].into_iter().chain(self.target_item(consumer))
+            [item].into_iter().chain(self.additions_item(consumer))
         });
         let consumers = self.directory.after("").flat_map(|consumer| {
             let item = Item::Consumer(consumer.clone(), self.usage.export(consumer.id));
-            [item].into_iter().chain(self.target_item(consumer))
+            [item].into_iter().chain(self.additions_item(consumer))
         });
         let bans = self.bans.after(0).map(|(id, ban)| Item::Ban(*id, ban.clone()));
         let revoked_keys = self.revoked_keys.keys().copied().map(Item::RevokedKey);
         deleted.chain(consumers).chain(bans).chain(revoked_keys).chain(self.ledger_items()).map(RestoreItem)
     }
 
-    fn target_item(&self, consumer: &Consumer) -> Option<Item> {
-        let targets = self.ledger.targets.0.export(consumer.id);
-        (targets != ExportedTargets::default()).then(|| Item::TargetUsage(consumer.name.clone(), targets))
+    fn additions_item(&self, consumer: &Consumer) -> Option<Item> {
+        let additions = self.ledger.additions.export(consumer.id);
+        (additions != ExportedAdditions::default())
+            .then(|| Item::Additions(consumer.name.clone(), additions.into()))
     }
 
     fn ledger_items(&self) -> impl Iterator<Item = Item> {
@@ -178,11 +179,11 @@ impl Catalog {
                 self.ledger.restore(consumer.id, *entries);
                 Ok(())
             }
-            Item::TargetUsage(name, targets) => {
+            Item::Additions(name, additions) => {
                 let consumer = self.directory.get(&name).or_else(|| self.deleted_named(&name).last());
                 let id =
                     consumer.map(|consumer| consumer.id).ok_or(ConsumerRefusal::UnknownConsumer(name))?;
-                self.ledger.targets.0.restore(id, targets);
+                self.ledger.additions.restore(id, *additions);
                 Ok(())
             }
             Item::Calendar(calendar) => {

@@ -13,9 +13,9 @@ use super::{
     consumer::{Consumer, ConsumerId, Key},
     deleted::DeletedConsumers,
     directory::index_key,
+    ledger_additions::LedgerAdditions,
     model_usage::{ExportedModels, ModelUsage},
     reservations::Reservations,
-    target_usage::TargetUsage,
     transitions::Transitions,
     usage::{ConsumerUsage, Usage},
 };
@@ -48,7 +48,7 @@ pub struct Ledger {
     #[serde(skip)]
     pub(crate) transitions: Transitions,
     #[serde(skip)]
-    pub(super) targets: TargetUsage,
+    pub(super) additions: LedgerAdditions,
 }
 
 /// The first and the last hour in which a consumer existed.
@@ -94,11 +94,31 @@ impl Ledger {
         &self.calendar
     }
 
+    /// Returns the parts that the serialization of the ledger leaves out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn additions(&self) -> &LedgerAdditions {
+        &self.additions
+    }
+
+    /// Replaces the result of [`Self::additions`].
+    #[doc(hidden)]
+    pub fn set_additions(&mut self, additions: LedgerAdditions) {
+        self.additions = additions;
+    }
+
     /// Returns a consumer's own quota, or `None` if the quota of its plan applies.
     #[inline]
     #[must_use]
     pub fn own_quota(&self, consumer: ConsumerId) -> Option<u64> {
         if self.quotas.len() == 0 { None } else { self.quotas.get(&consumer).copied() }
+    }
+
+    pub(super) fn set_own_quota(&mut self, consumer: ConsumerId, quota: Option<u64>) {
+        match quota {
+            Some(quota) => self.quotas.insert(consumer, quota),
+            None => _ = self.quotas.remove(&consumer),
+        }
     }
 
     /// Returns the recorded input and output tokens of a consumer in `period`, after credits.
@@ -155,6 +175,19 @@ impl Ledger {
         self.key_uses.remove(&index_key(&key.sha256));
     }
 
+    /// Takes the labels of a consumer's keys from `source`, and the times of their last use unless this ledger has later times.
+    pub(super) fn copy_key_details(&mut self, source: &Self, consumer: &Consumer) {
+        for key in consumer.keys.iter().map(|key| index_key(&key.sha256)) {
+            match source.key_labels.get(&key) {
+                Some(label) => self.key_labels.insert(key, Arc::clone(label)),
+                None => _ = self.key_labels.remove(&key),
+            }
+            if let Some(&used_s) = source.key_uses.get(&key).max(self.key_uses.get(&key)) {
+                self.key_uses.insert(key, used_s);
+            }
+        }
+    }
+
     /// Removes all entries of a consumer, whether it is deleted or not.
     pub(super) fn forget_consumer(&mut self, consumer: &Consumer) {
         self.deleted.remove(consumer, self.lifetime(consumer.id).last);
@@ -165,7 +198,7 @@ impl Ledger {
         self.input_tokens.remove(consumer.id);
         self.output_tokens.remove(consumer.id);
         self.models.remove(consumer.id);
-        self.targets.0.remove(consumer.id);
+        self.additions.remove(consumer.id);
         self.token_buckets.remove(&consumer.id);
         consumer.keys.iter().for_each(|key| self.forget_key(key));
     }

@@ -12,13 +12,18 @@ pub(crate) mod consumer;
 mod deleted;
 pub(crate) mod directory;
 pub(crate) mod ledger;
+pub(crate) mod ledger_additions;
 pub(crate) mod model_usage;
+mod overage;
+mod overage_records;
 mod period_records;
+mod plan_terms;
 mod recent_map;
 pub(crate) mod refusal;
 pub(crate) mod removals;
 pub(crate) mod reservations;
 pub(crate) mod restore_merge;
+mod restore_usage;
 pub(crate) mod statement;
 pub(crate) mod target_usage;
 pub(crate) mod token_report;
@@ -32,11 +37,13 @@ use serde::{Deserialize, Serialize};
 
 use self::{
     bans::Ban,
+    calendar::CalendarStep,
     catalog::{Catalog, RestoreItem},
     change::{ConsumerChange, Receipt},
     consumer::{Consumer, ConsumerUpdate, Key, new_consumer_id},
     directory::index_key,
     ledger::Ledger,
+    ledger_additions::LedgerAdditions,
     refusal::ConsumerRefusal,
     transitions::{Reset, Transitions},
     usage::{BatchDetails, Reporter, UsageReport},
@@ -63,7 +70,7 @@ pub struct ConsumerState {
     /// Whether the storage format includes the catalog's ledger. Otherwise the ledger must stay empty.
     #[serde(skip)]
     has_ledger: bool,
-    /// Whether the storage format includes the ledger's transitions. Otherwise they must stay empty.
+    /// Whether the storage format includes the ledger's transitions and additions. Otherwise they must stay empty.
     #[serde(skip)]
     has_transitions: bool,
 }
@@ -127,6 +134,23 @@ impl ConsumerState {
     #[doc(hidden)]
     pub fn load_transitions(&mut self, transitions: Transitions) {
         (self.has_transitions, self.catalog.ledger.transitions) = (true, transitions);
+    }
+
+    /// Returns the additions of both [`Self::ledgers`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ledger_additions(&self) -> (&LedgerAdditions, Option<&LedgerAdditions>) {
+        let (current, restored) = self.ledgers();
+        (current.additions(), restored.map(Ledger::additions))
+    }
+
+    /// Completes a state that has its ledgers with the result of [`Self::ledger_additions`].
+    #[doc(hidden)]
+    pub fn load_ledger_additions(&mut self, (current, restored): (LedgerAdditions, Option<LedgerAdditions>)) {
+        self.catalog.ledger.additions = current;
+        if let Some((catalog, additions)) = self.restored.as_mut().zip(restored) {
+            catalog.ledger.additions = additions;
+        }
     }
 
     /// Returns a number that increases with every change.
@@ -213,7 +237,7 @@ impl ConsumerState {
                     self.apply_part(change, ChangeContext { hour, ..context }, receipt)?;
                 }
             }
-            ConsumerChange::AdvanceCalendar(step) => self.catalog.advance_calendar(step),
+            ConsumerChange::AdvanceCalendar(step) => self.advance_calendar(step),
             ConsumerChange::SetQuota(name, quota) => self.set_quota(&name, quota, context.hour)?,
             ConsumerChange::Credit(name, unit, credit) => {
                 let consumer = self.copy_of(&name)?;
@@ -233,6 +257,15 @@ impl ConsumerState {
             ConsumerChange::Erase(name) => self.erase(name)?,
         }
         Ok(())
+    }
+
+    fn advance_calendar(&mut self, step: CalendarStep) {
+        let (earlier, now) = (Arc::clone(&self.catalog.ledger.calendar), step.now);
+        self.catalog.advance_calendar(step);
+        if let Some(quotas) = earlier.current_quotas().filter(|_| self.has_transitions) {
+            self.catalog.cover_usage_under_edited_plans(quotas, now);
+            self.catalog.record_final_overage(earlier.final_before());
+        }
     }
 
     fn next_id(&mut self) -> u64 {
@@ -325,10 +358,10 @@ impl ConsumerState {
             return Ok(());
         }
         self.catalog.save_settings(&consumer, &consumer.plan, hour, self.revision);
-        match quota {
-            Some(quota) => self.catalog.ledger.quotas.insert(consumer.id, quota),
-            None => _ = self.catalog.ledger.quotas.remove(&consumer.id),
+        if self.has_transitions {
+            self.catalog.cover_usage_under_own_quota(&consumer, quota, hour);
         }
+        self.catalog.ledger.set_own_quota(consumer.id, quota);
         self.restriction_revision = self.revision;
         Ok(())
     }

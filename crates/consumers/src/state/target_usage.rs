@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    model_usage::{CountsByName, ExportedUsage, OTHER_MODELS, UsageByName, UsageName},
+    model_usage::{CountsByName, OTHER_MODELS, UsageName},
     usage::{BatchDetails, UsageBatch},
 };
 
@@ -36,12 +36,6 @@ pub struct PricedTokens {
     /// The tokens that the model has generated.
     pub output: u64,
 }
-
-/// The usage of all consumers by target, before credits. Cloning takes constant time.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TargetUsage(pub(super) UsageByName<UsageTarget, TARGET_COUNTS>);
-
-pub(super) type ExportedTargets = ExportedUsage<UsageTarget, TARGET_COUNTS>;
 
 /// A [`UsageBatch`] with the targets of its tokens. This type is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

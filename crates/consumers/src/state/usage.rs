@@ -156,6 +156,11 @@ impl Usage {
         self.latest.get(&consumer).map(|latest| latest.hour)
     }
 
+    /// Returns the consumers that were active in `hour` or later.
+    pub(super) fn active_since(&self, hour: Hour) -> impl Iterator<Item = ConsumerId> {
+        self.latest.iter().filter(move |(_, latest)| latest.hour >= hour).map(|(consumer, _)| *consumer)
+    }
+
     fn history_of(&self, consumer: ConsumerId) -> History {
         self.history.get(&consumer).map(PackedHistory::unpack).unwrap_or_default()
     }

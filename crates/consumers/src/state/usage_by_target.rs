@@ -6,28 +6,12 @@ use super::{
     catalog::Catalog,
     change::Receipt,
     consumer::ConsumerId,
-    ledger::Ledger,
-    target_usage::{BatchWithTargets, PricedTokens, TargetUsage, UsageTarget},
+    target_usage::{BatchWithTargets, PricedTokens, UsageTarget},
 };
 use crate::period::Period;
 
 /// The service and the model of the usage that was recorded without a target.
 const UNKNOWN_TARGET: &str = "(unknown)";
-
-impl Ledger {
-    /// Returns the usage by target, which the serialization of the ledger leaves out.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn target_usage(&self) -> &TargetUsage {
-        &self.targets
-    }
-
-    /// Replaces the usage by target.
-    #[doc(hidden)]
-    pub fn set_target_usage(&mut self, usage: TargetUsage) {
-        self.targets = usage;
-    }
-}
 
 impl Catalog {
     /// Returns a consumer's requests and tokens for each target in `period`, sorted by target. Usage without a target follows
@@ -42,7 +26,7 @@ impl Catalog {
         let models = self.usage_by_model(consumer, period);
         let mut remainder = models.iter().fold(Amounts::default(), |sum, (_, used)| sum.plus(*used));
         let mut rows = Vec::new();
-        for (target, counts) in self.ledger.targets.0.used(consumer, period) {
+        for (target, counts) in self.ledger.additions.targets.used(consumer, period) {
             let [requests, input, cached_input, cache_writes, output] = counts;
             remainder = remainder.minus(Amounts { requests, input_tokens: input, output_tokens: output });
             rows.push((target, requests, PricedTokens { input, cached_input, cache_writes, output }));
@@ -65,27 +49,10 @@ impl ConsumerState {
             let hour = batch.report.hour.max(self.catalog.ledger.calendar.final_before());
             for (target, mut usage) in targets {
                 usage.retain(|(consumer, _)| self.catalog.is_current_or_deleted(*consumer));
-                self.catalog.ledger.targets.0.add(hour, &target, &usage);
+                self.catalog.ledger.additions.targets.add(hour, &target, &usage);
             }
         }
         self.revision += 1;
         Receipt { revision: self.revision, ..Receipt::default() }
-    }
-
-    /// Returns the usage by target of both [`Self::ledgers`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn target_usage(&self) -> (&TargetUsage, Option<&TargetUsage>) {
-        let (current, restored) = self.ledgers();
-        (current.target_usage(), restored.map(Ledger::target_usage))
-    }
-
-    /// Completes a state that has its ledgers with the result of [`Self::target_usage`].
-    #[doc(hidden)]
-    pub fn load_target_usage(&mut self, (current, restored): (TargetUsage, Option<TargetUsage>)) {
-        self.catalog.ledger.targets = current;
-        if let Some((catalog, usage)) = self.restored.as_mut().zip(restored) {
-            catalog.ledger.targets = usage;
-        }
     }
 }

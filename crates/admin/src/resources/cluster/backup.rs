@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gogate_api as api;
 use gogate_cluster::{
-    Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout,
+    Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, RestoredUsage,
     state::{RestoreReport, State},
 };
 use gogate_consumers::Hour;
@@ -79,6 +79,7 @@ pub(crate) async fn restore(
     let after_progress = |deadline| if extends_timeout { Instant::now() + timeout } else { deadline };
     let (without_secrets, revives_withdrawn) =
         (query.flag("without_secrets")?, query.flag("revive_withdrawn")?);
+    let usage = if query.flag("keep_usage")? { RestoredUsage::OfCluster } else { RestoredUsage::OfBackup };
     let has_header = |read: &[u8]| BackupHeader::split(read).is_some();
     let start =
         read_body_until(&mut body, backup::BYTES_MAX, || after_progress(deadline), has_header).await?;
@@ -109,7 +110,7 @@ pub(crate) async fn restore(
         adopt_secrets(context, &mut contents, without_secrets || !has_key).await?;
         return Ok(json(
             StatusCode::OK,
-            &preview_restore(context, &contents, revives_withdrawn, after_progress(deadline)).await?,
+            &preview_restore(context, &contents, revives_withdrawn, usage, after_progress(deadline)).await?,
         ));
     }
     let has_sites = sites.is_some() || attached_sites.is_some();
@@ -135,13 +136,13 @@ pub(crate) async fn restore(
     let (previous, options) =
         (context.cluster.read(PreviousState::read), RestoreOptions { force, revives_withdrawn });
     contents.records.extend(previous.withdrawals_by(&contents).await?);
-    let mut warnings = list_losses(context, &contents).await;
+    let mut warnings = list_losses(context, &contents, usage).await;
     let revived = if revives_withdrawn { forecast(context, &contents).await.ok() } else { None };
     let limit = match extends_timeout {
         true => RestoreTimeout::Stall(timeout),
         false => RestoreTimeout::Total(time_left(deadline)),
     };
-    let index = context.cluster.restore_with(contents, options, limit).await?;
+    let index = context.cluster.restore_with_usage(contents, options, usage, limit).await?;
     deadline = after_progress(deadline);
     let (report, document) = context
         .cluster
@@ -186,6 +187,7 @@ async fn preview_restore(
     context: &Context,
     backup: &Backup,
     revives_withdrawn: bool,
+    usage: RestoredUsage,
     deadline: Instant,
 ) -> Result<api::Restored, ApiError> {
     context.cluster.linearizable(time_left(deadline)).await?;
@@ -197,7 +199,7 @@ async fn preview_restore(
         report: Some(forecast(context, backup).await?),
         document: backup.versions.last().map(|newest| newest.content.clone()),
     };
-    let (kept, mut warnings) = (simulated.kept(), list_losses(context, backup).await);
+    let (kept, mut warnings) = (simulated.kept(), list_losses(context, backup, usage).await);
     warnings.extend(
         run_on_blocking_thread("the documents could not be compared", move || simulated.warnings()).await?,
     );
@@ -222,12 +224,13 @@ async fn forecast(context: &Context, backup: &Backup) -> Result<RestoreReport, A
     Ok(run_on_blocking_thread("the consumers could not be compared", move || forecast.report()).await??)
 }
 
-async fn list_losses(context: &Context, backup: &Backup) -> Vec<String> {
+async fn list_losses(context: &Context, backup: &Backup, usage: RestoredUsage) -> Vec<String> {
     let is_own_backup = backup.cluster_uuid == context.cluster.status().cluster_uuid;
     let losses = context.cluster.read(|state| RestoreLosses::read(state, backup, is_own_backup));
     let generated = context.published.generated();
-    let listed =
-        Ceiling::Optional.run_blocking(move || losses.warnings(&generated, Hour::at(wall_clock_ms()))).await;
+    let listed = Ceiling::Optional
+        .run_blocking(move || losses.warnings(&generated, usage, Hour::at(wall_clock_ms())))
+        .await;
     listed.unwrap_or_else(|error| vec![format!("cannot list what the restore removes: {error}")])
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_api as api;
 use gogate_cluster::{
-    Backup,
+    Backup, RestoredUsage,
     state::{SharedText, State, Table},
 };
 use gogate_config::{
@@ -68,8 +68,16 @@ impl RestoreLosses {
     }
 
     /// Returns one warning for each kind of loss. Call it on a blocking thread.
-    pub(super) fn warnings(self, generated: &GeneratedPart, now: Hour) -> Vec<String> {
-        let [consumers, keys, usage, quotas, credits, access] = self.of_consumers(now);
+    pub(super) fn warnings(
+        self,
+        generated: &GeneratedPart,
+        restored_usage: RestoredUsage,
+        now: Hour,
+    ) -> Vec<String> {
+        let [consumers, keys, mut usage, quotas, mut credits, access] = self.of_consumers(now);
+        if restored_usage == RestoredUsage::OfCluster {
+            (usage, credits) = Default::default();
+        }
         let (mut warnings, mut entries) = (Vec::from_iter(self.returning_bans(now)), Vec::new());
         let texts = [self.documents.0.render(), self.documents.1];
         if !texts[0].is_empty() && texts[0] != texts[1] {
@@ -99,8 +107,13 @@ impl RestoreLosses {
         for (kind, Tally { count, examples }) in
             all.into_iter().chain(entries).filter(|(_, tally)| tally.count > 0)
         {
+            let remedy = if kind == "usage" {
+                "; a restore with --keep-usage (HTTP: ?keep_usage) keeps all usage"
+            } else {
+                ""
+            };
             warnings.push(format!(
-                "the restore removes {kind} that the backup lacks: {}",
+                "the restore removes {kind} that the backup lacks: {}{remedy}",
                 api::list_examples(count, &examples)
             ));
         }

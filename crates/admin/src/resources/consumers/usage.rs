@@ -12,7 +12,6 @@ use gogate_proxy::plan_quota;
 
 use super::{
     input::METADATA_ENTRIES_MAX,
-    overage::{PlanTerm, overage_by_term},
     snapshot::{ConsumerSnapshot, UNIT_NAMES, describe_tokens},
 };
 use crate::{
@@ -100,34 +99,9 @@ impl ConsumerSnapshot {
         statement: &Statement,
         period: Period,
     ) -> Vec<api::PlanUsage> {
-        let mut terms = self.catalog.former_plans(consumer.id, period).to_vec();
-        let remainder = terms.iter().fold(statement.used, |rest, (_, used)| rest.minus(*used));
-        terms.push((statement.settings.plan.clone(), remainder));
-        let (of_requests, of_tokens): (Vec<_>, Vec<_>) = terms
-            .iter()
-            .map(|(name, used)| {
-                let plan = self.plan_in(name, period);
-                (
-                    PlanTerm {
-                        used: used.requests,
-                        quota: plan
-                            .map(|plan| statement.settings.quota.or(plan.requests).unwrap_or(u64::MAX)),
-                    },
-                    PlanTerm { used: used.tokens(), quota: plan.map(|plan| plan.tokens.unwrap_or(u64::MAX)) },
-                )
-            })
-            .unzip();
-        let overages = [of_requests, of_tokens].map(|terms| overage_by_term(&terms));
         let plans = statement.by_plan.iter().map(|(plan, used)| {
-            // A consumer that has returned to a plan has two terms with it.
-            let [overage, token_overage] = overages.each_ref().map(|by_term| {
-                terms
-                    .iter()
-                    .zip(by_term)
-                    .filter(|((name, _), _)| name == plan)
-                    .map(|(_, overage)| overage)
-                    .sum()
-            });
+            let [overage, token_overage] =
+                self.catalog.overage(consumer, (plan, period), |name, period| self.plan_in(name, period));
             api::PlanUsage {
                 plan: plan.to_string(),
                 used: used.requests,
