@@ -1,4 +1,4 @@
-//! Warns about routes that serve the scripts of a route with `files.php` as files, which reveals their source code.
+//! Warns about routes that receive the requests for scripts, but cannot run them.
 //!
 //! The check compares the roots as they are written, because the directories are on the nodes.
 
@@ -73,7 +73,7 @@ pub(crate) fn find_exposed_sources(document: &Document) -> Vec<Problem> {
             return None;
         }
         let problem = format!(
-            "route `{}` has no `php`, so it returns the source code of the scripts that {runner} runs",
+            "route `{}` has no `php`, so it responds with 404 for the scripts that {runner} runs; nodes before 0.6.0 return their source code",
             route.name
         );
         let suggestion =

@@ -159,6 +159,29 @@ fn no_path_reveals_php_source() {
 }
 
 #[test]
+fn a_route_without_php_hides_the_source_of_the_scripts_that_others_run() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &["blog/config.php", "blog/logo.txt", "shop/index.php", "examples/hello.php"]);
+    symlink("blog/config.php", root.path().join("link.txt")).unwrap();
+    let root = root.path().display();
+    let gateway = start_gateway(
+        &format!("protocol: fastcgi, fastcgi: {{ script: '{root}/shop/index.php' }}"),
+        &format!(
+            "files: {{ root: '{root}' }} }}, {{ name: blog, match: {{ host: blog.test }}, files: {{ root: '{root}/blog', php: app }}"
+        ),
+    );
+    for (path, status) in [
+        ("/blog/config.php", 404),
+        ("/link.txt", 404),
+        ("/shop/index.php", 404),
+        ("/blog/logo.txt", 200),
+        ("/examples/hello.php", 200),
+    ] {
+        assert_eq!(gateway.client().get(path).status(), status, "{path}");
+    }
+}
+
+#[test]
 fn fallback_service_receives_the_requests_that_no_file_answers() {
     let (root, service) = (tempfile::tempdir().unwrap(), Upstream::echo());
     write_files(root.path(), &["assets/app.js", ".env"]);

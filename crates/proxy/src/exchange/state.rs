@@ -169,6 +169,7 @@ impl<'a> Exchange<'a> {
             is_for_page: self.context.prefers_html,
             now: self.context.record.started,
             sources: &self.client.server.node.files,
+            script_directories: self.view.table.script_directories(),
             cache: &self.client.server.files,
             guard: self.protection.map(|protection| protection as _),
         }

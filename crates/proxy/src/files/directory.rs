@@ -11,6 +11,7 @@ use std::{
     io::{self, ErrorKind},
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -38,6 +39,8 @@ pub(super) struct DirectoryTree<'a> {
     protected: Vec<(u64, u64)>,
     /// Whether the route has `php`, so that source code is hidden.
     has_scripts: bool,
+    /// The directories from which any route or service runs scripts. Their source code is hidden from all routes.
+    script_directories: Arc<[PathBuf]>,
     link_warnings: &'a WarningLimiter,
 }
 
@@ -49,6 +52,7 @@ impl<'a> DirectoryTree<'a> {
     pub(super) fn new(
         root: &Path,
         protected: &[PathBuf],
+        script_directories: Arc<[PathBuf]>,
         settings: &Files,
         link_warnings: &'a WarningLimiter,
     ) -> io::Result<Self> {
@@ -61,6 +65,7 @@ impl<'a> DirectoryTree<'a> {
             link_targets,
             protected,
             has_scripts: settings.php.is_some(),
+            script_directories,
             link_warnings,
         })
     }
@@ -106,6 +111,9 @@ impl<'a> DirectoryTree<'a> {
                         )),
                     };
                 }
+                if php::is_source(both[1]) && self.is_in_script_directory(path, &resolved) {
+                    return Err(ErrorKind::NotFound.into());
+                }
                 let (file, _) =
                     self.open_child(&directory, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
                 return Ok(TreeEntry::File(TreeFile { file, hash: None, other_version: None }));
@@ -115,6 +123,14 @@ impl<'a> DirectoryTree<'a> {
             directory = child;
         }
         Ok(TreeEntry::Directory)
+    }
+
+    /// Both the requested name and the target of its links count, because scripts often run through a link to a shared directory.
+    fn is_in_script_directory(&self, path: &[u8], resolved: &Path) -> bool {
+        let requested = self.root.join(OsStr::from_bytes(path));
+        let mut directories =
+            self.script_directories.iter().filter_map(|directory| directory.canonicalize().ok());
+        directories.any(|directory| resolved.starts_with(&directory) || requested.starts_with(&directory))
     }
 
     /// Logs why a link is not followed, because a 404 does not reveal that. Returns the error for a missing file.

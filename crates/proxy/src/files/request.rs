@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, ErrorKind},
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -45,6 +46,7 @@ pub(crate) struct FileRequest<'a> {
     pub(crate) is_for_page: bool,
     pub(crate) now: Instant,
     pub(crate) sources: &'a FileSources,
+    pub(crate) script_directories: &'a Arc<[PathBuf]>,
     pub(crate) cache: &'a LookupCache,
     /// It is `None` if no route of the listener is protected.
     pub(crate) guard: Option<&'a dyn FileGuard>,
@@ -209,8 +211,9 @@ impl FileRequest<'_> {
             }
             FileSource::Root(root) => {
                 let (root, protected) = (root.clone(), self.sources.protected.load_full());
+                let script_directories = Arc::clone(self.script_directories);
                 disk.run(move || {
-                    let (tree, id) = route.open_root(&root, &protected)?;
+                    let (tree, id) = route.open_root(&root, &protected, script_directories)?;
                     let loader = Loader { hashes: &hashes, disk: &route.disk, sends_start };
                     Ok((route.look_up(&tree, &target, &loader)?, id))
                 })

@@ -107,9 +107,11 @@ impl FileRoute {
         &self,
         root: &Path,
         protected: &[PathBuf],
+        script_directories: Arc<[PathBuf]>,
     ) -> io::Result<(DirectoryTree<'_>, u64)> {
         let previous_id = self.root_id();
-        let tree = DirectoryTree::new(root, protected, &self.settings, &self.link_warnings);
+        let tree =
+            DirectoryTree::new(root, protected, script_directories, &self.settings, &self.link_warnings);
         if !self.is_root_unavailable.swap(tree.is_err(), Ordering::Relaxed)
             && let Err(error) = &tree
         {

@@ -9,12 +9,16 @@ mod services;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     net::IpAddr,
-    sync::Arc,
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
     time::Instant,
 };
 
 use gogate_config::{
-    document::{DnsName, Document, Endpoint, Listener, Route, Service, Subset, is_last_good_service},
+    document::{
+        DnsName, Document, Endpoint, FileSource, Files, Listener, Route, Service, Subset,
+        is_last_good_service,
+    },
     incremental::DocumentChange,
 };
 
@@ -55,6 +59,8 @@ pub struct RoutingTable {
     pub(crate) zone: Option<Arc<str>>,
     /// The state that services share with their subsets on this node, which is set when the table is activated.
     pub(crate) families: Arc<ServiceFamilies>,
+    /// The result of [`Self::script_directories`], which depends only on the document.
+    script_directories: Arc<OnceLock<Arc<[PathBuf]>>>,
 }
 
 impl RoutingTable {
@@ -118,6 +124,21 @@ impl RoutingTable {
             names: Arc::clone(&self.names),
             ..Self::default()
         }
+    }
+
+    /// Returns the directories from which routes with `files.php` and services with `fastcgi.script` run scripts. The list is built
+    /// on first use, so that a change of a large document does not have to visit all routes.
+    pub(crate) fn script_directories(&self) -> &Arc<[PathBuf]> {
+        self.script_directories.get_or_init(|| {
+            let of_routes = self.routing.routes.iter().filter_map(|route| match route.files()? {
+                Files { source: FileSource::Root(root), php: Some(_), .. } => Some(root.as_path()),
+                _ => None,
+            });
+            let of_services = self.upstreams.iter().filter_map(|upstream| {
+                Path::new(upstream.transport.fastcgi.as_ref()?.script.as_ref()?).parent()
+            });
+            BTreeSet::from_iter(of_routes.chain(of_services)).into_iter().map(Path::to_owned).collect()
+        })
     }
 
     /// Returns the rate and concurrency limits that are shared across the cluster.
