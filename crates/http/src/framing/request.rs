@@ -14,7 +14,8 @@ use crate::{
     framing::{
         RequestHeadLine, RequestHeadValidator,
         body::BodyReader,
-        line::{INVALID_HEADER_ERROR, ParseError, parse_header_name, parse_header_value, slice_or_copy},
+        line::{INVALID_HEADER_ERROR, parse_header_name, parse_header_value, slice_or_copy},
+        target::{MALFORMED_TARGET, parse_target},
     },
     memory::{Kind, Reservation, SMALL_BUFFER_BYTES, pressure},
     worker::error::ProxyError,
@@ -103,8 +104,7 @@ impl RequestFraming {
             match line {
                 RequestHeadLine::Request { method: name, target: text } => {
                     *method = Method::from_bytes(name).map_err(|_| INVALID_HEADER_ERROR)?;
-                    *target = Uri::from_maybe_shared(slice_or_copy(text, shared))
-                        .map_err(|_| ParseError::Malformed("the request target is malformed"))?;
+                    *target = parse_target(slice_or_copy(text, shared)).ok_or(MALFORMED_TARGET)?;
                     headers.reserve((bytes.len() / ESTIMATED_HEADER_LINE_BYTES).min(TYPICAL_HEADER_COUNT));
                 }
                 RequestHeadLine::Field { name, value } => {
@@ -306,6 +306,14 @@ mod tests {
         assert_parse_result("OPTIONS * HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
         assert_parse_result("CONNECT a:80 HTTP/1.1\r\nHost: a:80\r\n\r\n", Err(501));
         assert_parse_result("TRACE / HTTP/1.1\r\nHost: a\r\n\r\n", Err(501));
+    }
+
+    #[test]
+    fn json_and_other_text_in_a_query_are_encoded() {
+        let target = parse_target(r#"/search?filter={"size":"<5"}&name=Zoë%20"#.into()).unwrap();
+        assert_eq!(target, "/search?filter={%22size%22:%22%3C5%22}&name=Zo%C3%AB%20");
+        assert_parse_result("GET /?a=\"<ë>\" HTTP/1.1\r\nHost: a\r\n\r\n", Ok(true));
+        assert_parse_result("GET /<ë> HTTP/1.1\r\nHost: a\r\n\r\n", Err(400));
     }
 
     #[test]

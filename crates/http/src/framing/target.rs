@@ -2,6 +2,10 @@
 
 use std::net::Ipv6Addr;
 
+use bytes::Bytes;
+use http::Uri;
+use percent_encoding::{AsciiSet, percent_encode};
+
 use crate::framing::line::ParseError;
 
 /// The authority of an absolute-form target, stored for comparison with the Host header.
@@ -11,14 +15,14 @@ pub(super) struct Authority {
     default_port: &'static [u8],
 }
 
-const MALFORMED_TARGET: ParseError = ParseError::Malformed("the request target is malformed");
+pub(super) const MALFORMED_TARGET: ParseError = ParseError::Malformed("the request target is malformed");
 
 /// Validates a request target (RFC 9112, section 3.2) and returns its authority, if any.
 pub(super) fn validate_request_target(method: &[u8], target: &[u8]) -> Result<Option<Authority>, ParseError> {
     let query = memchr::memchr(b'?', target).unwrap_or(target.len());
     let is_plain = |byte: &u8| IS_TARGET_BYTE[usize::from(*byte)];
     if !target[..query].iter().all(is_plain)
-        || !target[query..].iter().all(|byte| is_plain(byte) || *byte == b'\\')
+        || !target[query..].iter().all(|byte| is_plain(byte) || matches!(byte, b'\\' | b'<' | b'>' | 0x80..))
     {
         return Err(ParseError::Malformed("the request target has a character that must be encoded"));
     }
@@ -27,6 +31,24 @@ pub(super) fn validate_request_target(method: &[u8], target: &[u8]) -> Result<Op
         b"*" if method == b"OPTIONS" => Ok(None),
         _ => parse_absolute_form(target).map(Some),
     }
+}
+
+/// Converts a validated target. curl and many libraries leave JSON and non-ASCII text in a query unencoded. Those bytes are
+/// percent-encoded, which does not change the meaning of the query.
+#[inline]
+pub(super) fn parse_target(target: Bytes) -> Option<Uri> {
+    if target.is_ascii() && memchr::memchr3(b'"', b'<', b'>', &target).is_none() {
+        Uri::from_maybe_shared(target).ok()
+    } else {
+        with_encoded_query(&target)
+    }
+}
+
+#[cold]
+fn with_encoded_query(target: &[u8]) -> Option<Uri> {
+    const ENCODED_IN_QUERY: AsciiSet = AsciiSet::EMPTY.add(b'"').add(b'<').add(b'>');
+    let (path, query) = target.split_at(memchr::memchr(b'?', target).unwrap_or(target.len()));
+    Uri::try_from([path, percent_encode(query, &ENCODED_IN_QUERY).to_string().as_bytes()].concat()).ok()
 }
 
 fn parse_absolute_form(target: &[u8]) -> Result<Authority, ParseError> {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use gogate_config::document::Limits;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version, header, request::Parts};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Version, header, request::Parts};
 
 use crate::{
     framing::{
@@ -160,7 +160,7 @@ impl DecodedHeaders {
         }
         let (mut parts, ()) = Request::new(()).into_parts();
         parts.method = Method::from_bytes(method).map_err(|_| BAD_PSEUDO_HEADERS)?;
-        parts.uri = Uri::from_maybe_shared(path).map_err(|_| BAD_PSEUDO_HEADERS)?;
+        parts.uri = target::parse_target(path).ok_or(BAD_PSEUDO_HEADERS)?;
         (parts.version, parts.headers) = (Version::HTTP_2, headers);
         Ok(RequestHead {
             memory: reserve_head(size, &parts.headers),
