@@ -6,7 +6,7 @@ use std::{
 };
 
 use gogate_backoff::Backoff;
-use gogate_consumers::{Ledger, RestoreItem, internal::LedgerAdditions};
+use gogate_consumers::{Hour, Ledger, RestoreItem, internal::LedgerAdditions};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -50,7 +50,8 @@ pub struct RestoreOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestoredUsage {
     OfBackup,
-    OfCluster,
+    /// The backup's plans and quotas take effect in this hour.
+    OfCluster(Hour),
 }
 
 /// The time limit of a restore.
@@ -235,7 +236,7 @@ pub(crate) async fn restore(
     if node.replica.read(State::format) >= WITHDRAWALS_SINCE {
         steps.insert(1, RestoreStep::Terms(terms));
     }
-    if usage == RestoredUsage::OfCluster
+    if let RestoredUsage::OfCluster(now) = usage
         && let Some(last) = steps.last_mut()
         && let RestoreStep::Finish { instances, versions, index } = *last
     {
@@ -245,7 +246,7 @@ pub(crate) async fn restore(
                  `gogate cluster upgrade --finish` first"
             )));
         }
-        *last = RestoreStep::FinishKeepingUsage { instances, versions, index };
+        *last = RestoreStep::FinishKeepingUsage { instances, versions, index, now };
     }
     let propose = |command, timeout| node.proposer.propose(vec![command], timeout);
     commit_restore_steps(steps, timeout, propose, report).await

@@ -509,10 +509,55 @@ fn a_restore_that_keeps_the_usage_changes_no_final_period() {
     books.use_now(2);
     let (previous, exported) = (books.state.catalog().clone(), books.export(february()));
     books.restore(&backup);
-    books.state.keep_usage_of(&previous);
+    books.state.keep_usage_of(&previous, hour(books.hours));
     assert_eq!(books.export(february()), exported);
     books.use_now(1);
     let march = books.export(hour(HOURS_IN_FEBRUARY).period(PeriodUnit::Month));
     assert_eq!(march.iter().map(|(name, _)| &**name).collect::<Vec<_>>(), ["acme", "deleted"]);
     assert_eq!(by_plan(&march[0].1), [("pro", 2), ("free", 1)]);
+}
+
+#[test]
+fn a_consumer_that_a_restore_revives_continues_with_its_usage() {
+    let mut books = Books::with_quota(PeriodUnit::Month, 20);
+    let backup = books.state.catalog().clone();
+    books.use_now(18);
+    books.apply(ConsumerChange::Delete("acme".into())).unwrap();
+    let previous = books.state.catalog().clone();
+    books.restore(&backup);
+    books.state.keep_usage_of(&previous, hour(0));
+    books.use_now(18);
+    assert_eq!((books.export(february()).len(), books.overage(february())), (1, 16));
+}
+
+#[test]
+fn a_raised_quota_forgives_overage_unless_it_is_undone_soon() {
+    for (undone_at, requests_in_between, expected) in [(1, 5, 20), (50, 0, 20), (50, 5, 0)] {
+        let mut books = Books::with_quota(PeriodUnit::Month, 10);
+        books.use_now(30);
+        books.move_to_with_quota(0, PeriodUnit::Month, 100);
+        books.use_now(requests_in_between);
+        assert_eq!(books.overage(february()), 0);
+        books.move_to_with_quota(undone_at, PeriodUnit::Month, 10);
+        assert_eq!(books.overage(february()), expected, "{undone_at} {requests_in_between}");
+    }
+}
+
+#[test]
+fn the_overage_under_a_former_plan_stays_whatever_happens_to_that_plan() {
+    let edited = |unit, requests| Some(PlanQuota { unit, requests: Some(requests), tokens: None });
+    for unit in [PeriodUnit::Day, PeriodUnit::Month] {
+        for change in [None, edited(unit, 3), edited(PeriodUnit::Hour, 1000)] {
+            let mut books = Books::with_quota(unit, 10);
+            books.use_now(30);
+            books.put("acme", "unlisted");
+            books.apply(ConsumerChange::SetQuota("acme".into(), Some(5))).unwrap();
+            for hours in [1, HOURS_IN_FEBRUARY] {
+                let quotas = change.map(|quota| ("free".to_owned(), quota)).into_iter().collect();
+                let step = CalendarStep { now: hour(hours), final_before: hour(hours), quotas };
+                books.apply(ConsumerChange::AdvanceCalendar(step)).unwrap();
+                assert_eq!(books.overage(february()), 20, "{unit:?} {change:?} {hours}");
+            }
+        }
+    }
 }

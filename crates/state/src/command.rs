@@ -379,6 +379,8 @@ pub enum RestoreStep {
         versions: u64,
         /// The state's change counter when the backup was taken.
         index: u64,
+        /// The hour in which the backup's plans and quotas take effect.
+        now: gogate_consumers::Hour,
     },
 }
 

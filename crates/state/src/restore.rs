@@ -156,7 +156,7 @@ impl RestoreTracker {
             RestoreStep::Records(writes) => return RestoreProgress::Records(writes),
             RestoreStep::Terms(terms) => return RestoreProgress::Terms(terms),
             RestoreStep::Finish { instances, versions, index }
-            | RestoreStep::FinishKeepingUsage { instances, versions, index } => {
+            | RestoreStep::FinishKeepingUsage { instances, versions, index, .. } => {
                 let complete = gathered.instances.len() as u64 == instances
                     && gathered.versions.len() as u64 == versions;
                 return match self.gathered.take() {

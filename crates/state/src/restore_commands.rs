@@ -30,7 +30,8 @@ impl State {
         if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !forced) {
             return Outcome::Refused(refusal);
         }
-        let keeps_usage = matches!(step, RestoreStep::FinishKeepingUsage { .. });
+        let keeps_usage_at =
+            if let RestoreStep::FinishKeepingUsage { now, .. } = step { Some(now) } else { None };
         match self.restores.apply_step(restore, part, step, now_ms, self.format()) {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
@@ -81,8 +82,8 @@ impl State {
                     Ok(report) => report,
                     Err(refusal) => return Outcome::Refused(Refusal::Consumer(refusal)),
                 };
-                if keeps_usage {
-                    self.consumers.keep_usage_of(&previous_catalog);
+                if let Some(now) = keeps_usage_at {
+                    self.consumers.keep_usage_of(&previous_catalog, now);
                 }
                 // Move the change counter past the registration numbers (epochs) of all restored instances,
                 // because new registrations are numbered from that counter.

@@ -196,7 +196,7 @@ impl Catalog {
         self.usage.subtract(consumer, period, subtracted.requests);
         self.ledger.input_tokens.subtract(consumer, period, subtracted.input_tokens);
         self.ledger.output_tokens.subtract(consumer, period, subtracted.output_tokens);
-        self.ledger.additions.overage.limit_covered(
+        self.ledger.additions.overage.limit_adjustment(
             consumer,
             period,
             used.minus(subtracted).requests_and_tokens(),

@@ -18,6 +18,7 @@ mod overage;
 mod overage_records;
 mod period_records;
 mod plan_terms;
+mod quota_changes;
 mod recent_map;
 pub(crate) mod refusal;
 pub(crate) mod removals;
@@ -263,7 +264,7 @@ impl ConsumerState {
         let (earlier, now) = (Arc::clone(&self.catalog.ledger.calendar), step.now);
         self.catalog.advance_calendar(step);
         if let Some(quotas) = earlier.current_quotas().filter(|_| self.has_transitions) {
-            self.catalog.cover_usage_under_edited_plans(quotas, now);
+            self.catalog.adjust_to_edited_plans(quotas, now);
             self.catalog.record_final_overage(earlier.final_before());
         }
     }
@@ -359,7 +360,7 @@ impl ConsumerState {
         }
         self.catalog.save_settings(&consumer, &consumer.plan, hour, self.revision);
         if self.has_transitions {
-            self.catalog.cover_usage_under_own_quota(&consumer, quota, hour);
+            self.catalog.adjust_to_own_quota(&consumer, quota, hour);
         }
         self.catalog.ledger.set_own_quota(consumer.id, quota);
         self.restriction_revision = self.revision;

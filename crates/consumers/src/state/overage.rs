@@ -1,22 +1,16 @@
-//! Computes the overage of a period, and maintains the [records](super::overage_records) that this needs.
+//! Computes the overage of a period, and records the overage of final hours and days.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    calendar::{PlanQuota, PlanQuotas},
+    amounts::Amounts,
+    calendar::PlanQuota,
     catalog::Catalog,
     consumer::{Consumer, ConsumerId},
     overage_records::{RequestsAndTokens, pairwise},
-    plan_terms::{PlanTerm, overage_by_term},
+    plan_terms::{limits, overage_of_terms},
 };
 use crate::period::{Hour, Period, PeriodUnit};
-
-/// Returns the limits of a consumer in periods of the length `unit`. `u64::MAX` stands for no limit.
-fn limits(plan: Option<PlanQuota>, own_quota: Option<u64>, unit: PeriodUnit) -> RequestsAndTokens {
-    let plan = plan.filter(|plan| plan.unit == unit);
-    plan.map_or([None; 2], |plan| [own_quota.or(plan.requests), plan.tokens])
-        .map(|limit| limit.unwrap_or(u64::MAX))
-}
 
 impl Catalog {
     /// Returns a consumer's overage under `plan` in `period`, including that of the shorter periods in it. `quota_at_end_of` returns
@@ -79,26 +73,33 @@ impl Catalog {
         period: Period,
         quota_at_end_of: &impl Fn(&str, Period) -> Option<PlanQuota>,
     ) -> RequestsAndTokens {
-        let quota_of = |plan: &str| quota_at_end_of(plan, period).filter(|quota| quota.unit == period.unit);
-        if quota_of(plan).is_none() {
-            return [0; 2];
+        let adjustment = self.ledger.additions.overage.adjustment(consumer.id, period);
+        let retained = adjustment.retained_for(plan);
+        if quota_at_end_of(plan, period).is_none_or(|quota| quota.unit != period.unit) {
+            return retained;
         }
-        let statement = self.statement(consumer, period);
-        let mut plans = self.former_plans(consumer.id, period).to_vec();
-        let remainder = plans.iter().fold(statement.used, |rest, (_, used)| rest.minus(*used));
-        plans.push((statement.settings.plan, remainder));
-        let covered = self.ledger.additions.overage.covered_in(consumer.id, period);
-        std::array::from_fn(|index| {
-            let limit =
-                |quota| limits(Some(quota), statement.settings.quota, period.unit)[index].max(covered[index]);
-            let terms = plans.iter().map(|(name, used)| PlanTerm {
-                used: used.requests_and_tokens()[index],
-                quota: quota_of(name).map(limit),
-            });
-            // A consumer that has returned to a plan has two terms with it.
-            let by_term = plans.iter().zip(overage_by_term(&terms.collect::<Vec<_>>()));
-            by_term.filter(|((name, _), _)| **name == *plan).map(|(_, overage)| overage).sum()
-        })
+        let settings = self.statement(consumer, period).settings;
+        let terms = self.terms(consumer.id, &settings.plan, period);
+        let limits = |plan: &str| limits(quota_at_end_of(plan, period), settings.quota, period.unit);
+        // A consumer that has returned to a plan has two terms with it.
+        let by_term = terms.iter().zip(overage_of_terms(&terms, limits, adjustment.covered));
+        by_term
+            .filter(|((name, _), _)| **name == *plan)
+            .fold(retained, |sum, (_, own)| pairwise(sum, own, u64::saturating_add))
+    }
+
+    /// Returns the usage under each plan that a consumer had in `period`, in order.
+    pub(super) fn terms(
+        &self,
+        consumer: ConsumerId,
+        last_plan: &Arc<str>,
+        period: Period,
+    ) -> Vec<(Arc<str>, Amounts)> {
+        let mut terms = self.former_plans(consumer, period).to_vec();
+        let remainder =
+            terms.iter().fold(self.amounts_used(consumer, period), |rest, (_, used)| rest.minus(*used));
+        terms.push((Arc::clone(last_plan), remainder));
+        terms
     }
 
     /// Adds up the overage of the hours and days that were open from `first_open`, and have become final.
@@ -110,7 +111,9 @@ impl Catalog {
             let (first, end) = (first_open.period(unit), calendar.final_before().period(unit));
             let mut plans =
                 [first, end].into_iter().filter_map(|period| calendar.quotas_at_end_of(period)).flatten();
-            if first >= end || !plans.any(|(_, quota)| quota.unit == unit) {
+            let may_have_overage = plans.any(|(_, quota)| quota.unit == unit)
+                || before.ledger.additions.overage.has_adjustments();
+            if first >= end || !may_have_overage {
                 continue;
             }
             for consumer in before.consumers_active_since(first.first_hour()) {
@@ -126,56 +129,10 @@ impl Catalog {
         }
     }
 
-    fn consumers_active_since(&self, hour: Hour) -> Vec<&Arc<Consumer>> {
+    pub(super) fn consumers_active_since(&self, hour: Hour) -> Vec<&Arc<Consumer>> {
         let series = [&self.usage, &self.ledger.input_tokens, &self.ledger.output_tokens];
         let ids: BTreeSet<_> = series.into_iter().flat_map(|usage| usage.active_since(hour)).collect();
         let deleted = self.ledger.deleted.after("").filter(|consumer| ids.contains(&consumer.id));
         ids.iter().filter_map(|id| self.directory.with_id(*id)).chain(deleted).collect()
-    }
-
-    /// Records the covered usage of all consumers whose plans have changed from the `earlier` quotas to those of the calendar.
-    pub(super) fn cover_usage_under_edited_plans(&mut self, earlier: &PlanQuotas, now: Hour) {
-        let before = self.clone();
-        let Some(current) = before.ledger.calendar.current_quotas().filter(|current| *current != earlier)
-        else {
-            return;
-        };
-        for consumer in before.consumers_active_since(now.period(PeriodUnit::Month).first_hour()) {
-            let Some(&plan) = current.get(&*consumer.plan) else { continue };
-            let own = self.ledger.own_quota(consumer.id);
-            let versions = [earlier.get(&*consumer.plan).copied(), Some(plan)];
-            self.cover_usage(
-                consumer.id,
-                now.period(plan.unit),
-                versions.map(|version| limits(version, own, plan.unit)),
-            );
-        }
-    }
-
-    /// Records the covered usage of a consumer whose own quota is about to change to `quota`.
-    pub(super) fn cover_usage_under_own_quota(
-        &mut self,
-        consumer: &Consumer,
-        quota: Option<u64>,
-        hour: Hour,
-    ) {
-        let plan =
-            self.ledger.calendar.current_quotas().and_then(|quotas| quotas.get(&*consumer.plan).copied());
-        let Some(unit) = plan.map(|plan| plan.unit) else { return };
-        let period = self.ledger.effective_hour(consumer.id, hour).period(unit);
-        let own_quotas = [self.ledger.own_quota(consumer.id), quota];
-        self.cover_usage(consumer.id, period, own_quotas.map(|own| limits(plan, own, unit)));
-    }
-
-    fn cover_usage(&mut self, consumer: ConsumerId, period: Period, [old, new]: [RequestsAndTokens; 2]) {
-        let within_old = pairwise(self.amounts_used(consumer, period).requests_and_tokens(), old, u64::min);
-        if within_old[0] > new[0] || within_old[1] > new[1] {
-            let records = &mut self.ledger.additions.overage;
-            records.set_covered(
-                consumer,
-                period,
-                pairwise(records.covered_in(consumer, period), within_old, u64::max),
-            );
-        }
     }
 }

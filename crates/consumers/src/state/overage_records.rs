@@ -1,7 +1,7 @@
 //! The facts about overage that the usage alone no longer shows. They are stored since format 9.
 //!
 //! A month has more days than the usage retains, so the overage of an hourly or daily quota is added up when its period becomes final.
-//! When a quota is lowered, the usage that the earlier quota has covered is recorded, so that it does not turn into overage.
+//! A [change of a quota](super::quota_changes) during a period leaves an adjustment of that period.
 
 use std::sync::Arc;
 
@@ -12,7 +12,10 @@ use super::{
     model_usage::{ExportedUsage, UsageByName},
     period_records::PeriodRecords,
 };
-use crate::{period::Period, shared_map::SharedMap};
+use crate::{
+    period::{Hour, Period},
+    shared_map::SharedMap,
+};
 
 /// A number of requests and a number of tokens.
 pub(super) type RequestsAndTokens = [u64; 2];
@@ -22,63 +25,101 @@ pub(super) type RequestsAndTokens = [u64; 2];
 pub(super) struct OverageRecords {
     /// The overage of final hours and days, by plan.
     of_final_periods: UsageByName<Arc<str>, 2>,
-    /// The usage of each period that was within a quota before that quota was lowered.
-    covered: SharedMap<ConsumerId, Arc<PeriodRecords<RequestsAndTokens>>>,
+    adjustments: SharedMap<ConsumerId, Arc<PeriodRecords<Adjustment>>>,
+}
+
+/// The effects that the earlier quotas of one period still have on a consumer's overage.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Adjustment {
+    /// The usage up to which there is no overage, whatever the quota is now.
+    pub(super) covered: RequestsAndTokens,
+    /// The overage under plans that were removed, or whose periods now have another length.
+    pub(super) retained: Vec<(Arc<str>, RequestsAndTokens)>,
+    pub(super) last_raise: Option<Raise>,
+}
+
+/// An increase of a quota that has reduced the overage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Raise {
+    pub(super) hour: Hour,
+    /// The period's usage at that time.
+    pub(super) used: RequestsAndTokens,
+    pub(super) forgiven: RequestsAndTokens,
+}
+
+impl Adjustment {
+    pub(super) fn retained_for(&self, plan: &str) -> RequestsAndTokens {
+        let own = self.retained.iter().filter(|(name, _)| **name == *plan);
+        own.fold([0; 2], |sum, (_, overage)| pairwise(sum, *overage, u64::saturating_add))
+    }
 }
 
 /// The records of one consumer, as a restore transfers them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ExportedOverage {
     of_final_periods: ExportedUsage<Arc<str>, 2>,
-    covered: Option<Arc<PeriodRecords<RequestsAndTokens>>>,
+    adjustments: Option<Arc<PeriodRecords<Adjustment>>>,
 }
 
 impl ExportedOverage {
     /// Returns an estimate of the encoded size.
     pub(super) fn bytes(&self) -> usize {
-        let covered = self.covered.iter().flat_map(|records| records.iter());
-        self.of_final_periods.bytes() + covered.map(size_of_val).sum::<usize>()
+        let adjustments = self.adjustments.iter().flat_map(|records| records.iter());
+        self.of_final_periods.bytes() + adjustments.map(size_of_val).sum::<usize>()
     }
 }
 
 impl OverageRecords {
     pub(super) fn remove(&mut self, consumer: ConsumerId) {
         self.of_final_periods.remove(consumer);
-        self.covered.remove(&consumer);
+        self.adjustments.remove(&consumer);
     }
 
     pub(super) fn export(&self, consumer: ConsumerId) -> ExportedOverage {
         ExportedOverage {
             of_final_periods: self.of_final_periods.export(consumer),
-            covered: self.covered.get(&consumer).cloned(),
+            adjustments: self.adjustments.get(&consumer).cloned(),
         }
     }
 
     pub(super) fn restore(&mut self, consumer: ConsumerId, exported: ExportedOverage) {
         self.of_final_periods.restore(consumer, exported.of_final_periods);
-        if let Some(covered) = exported.covered {
-            self.covered.insert(consumer, covered);
+        if let Some(adjustments) = exported.adjustments {
+            self.adjustments.insert(consumer, adjustments);
         }
     }
 
-    pub(super) fn covered_in(&self, consumer: ConsumerId, period: Period) -> RequestsAndTokens {
-        self.covered.get(&consumer).and_then(|records| records.get(period)).copied().unwrap_or_default()
+    pub(super) fn has_adjustments(&self) -> bool {
+        self.adjustments.len() > 0
     }
 
-    pub(super) fn set_covered(&mut self, consumer: ConsumerId, period: Period, covered: RequestsAndTokens) {
-        if covered == self.covered_in(consumer, period) {
+    pub(super) fn adjustment(&self, consumer: ConsumerId, period: Period) -> Adjustment {
+        self.adjustments.get(&consumer).and_then(|records| records.get(period)).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn set_adjustment(&mut self, consumer: ConsumerId, period: Period, adjustment: Adjustment) {
+        if adjustment == self.adjustment(consumer, period) {
             return;
         }
-        let mut shared = self.covered.get(&consumer).cloned().unwrap_or_default();
+        let mut shared = self.adjustments.get(&consumer).cloned().unwrap_or_default();
         let records = Arc::make_mut(&mut shared);
-        records.newest(period, Default::default);
-        records.get_mut(period).into_iter().for_each(|record| *record = covered);
-        self.covered.insert(consumer, shared);
+        records.newest(period, Adjustment::default);
+        if let Some(record) = records.get_mut(period) {
+            *record = adjustment;
+        }
+        self.adjustments.insert(consumer, shared);
     }
 
-    /// Follows a credit. Otherwise the earlier quota would also cover the requests that take the place of the credited ones.
-    pub(super) fn limit_covered(&mut self, consumer: ConsumerId, period: Period, used: RequestsAndTokens) {
-        self.set_covered(consumer, period, pairwise(self.covered_in(consumer, period), used, u64::min));
+    /// Follows a credit that has reduced the usage to `used`. Otherwise an earlier quota would also cover the requests that take the
+    /// place of the credited ones.
+    pub(super) fn limit_adjustment(&mut self, consumer: ConsumerId, period: Period, used: RequestsAndTokens) {
+        let mut adjustment = self.adjustment(consumer, period);
+        let retained = adjustment.retained.iter_mut().map(|(_, overage)| overage);
+        let forgiven = adjustment.last_raise.iter_mut().map(|raise| &mut raise.forgiven);
+        for amount in retained.chain(forgiven).chain([&mut adjustment.covered]) {
+            *amount = pairwise(*amount, used, u64::min);
+        }
+        self.set_adjustment(consumer, period, adjustment);
     }
 
     /// Adds the overage of a final hour or day.

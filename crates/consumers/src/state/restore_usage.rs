@@ -5,19 +5,20 @@ use super::{
     catalog::Catalog,
     consumer::{Consumer, ConsumerId},
     directory::Directory,
+    ledger::Lifetime,
 };
-use crate::period::Hour;
+use crate::period::{Hour, PeriodUnit};
 
 impl ConsumerState {
     /// Completes a restore so that it changes no usage or credit of `previous`, which was the catalog before the restore.
     ///
-    /// The backup's settings take effect like a change at this time. A consumer that the backup lacks is deleted, and retains its usage.
+    /// The backup's settings take effect like a change in the hour `now`. A consumer that the backup lacks is deleted, and retains its usage.
     #[doc(hidden)]
-    pub fn keep_usage_of(&mut self, previous: &Catalog) {
+    pub fn keep_usage_of(&mut self, previous: &Catalog, now: Hour) {
         if previous.directory.count() + previous.ledger.deleted_count() == 0 {
             return;
         }
-        let hour = self.last_reported_hour.unwrap_or_default();
+        let hour = now;
         let restored = std::mem::take(&mut self.catalog);
         let mut merged = Catalog {
             directory: Directory::default(),
@@ -40,11 +41,19 @@ impl ConsumerState {
             let id = match previous.directory.get(&consumer.name) {
                 Some(current) => merged.change_settings(current, (consumer, quota), (hour, self.revision)),
                 None if is_unknown(&consumer.name) => merged.copy_usage(&restored, consumer),
-                // The earlier usage stays with the deleted consumer of this name, whose periods may be final.
-                None => {
-                    merged.record_creation(consumer.id, hour);
-                    consumer.id
-                }
+                None => match previous
+                    .deleted_named(&consumer.name)
+                    .last()
+                    .filter(|deleted| merged.revive(deleted, hour))
+                {
+                    Some(revived) => {
+                        merged.change_settings(revived, (consumer, quota), (hour, self.revision))
+                    }
+                    None => {
+                        merged.record_creation(consumer.id, hour);
+                        consumer.id
+                    }
+                },
             };
             merged.ledger.set_own_quota(id, quota);
             merged.ledger.copy_key_details(&restored.ledger, consumer);
@@ -56,6 +65,18 @@ impl ConsumerState {
 }
 
 impl Catalog {
+    /// Undoes a deletion of this month, so that the consumer's quota does not start again. Returns `false` for an earlier deletion,
+    /// whose month may be final.
+    fn revive(&mut self, deleted: &Consumer, hour: Hour) -> bool {
+        let lifetime = self.ledger.lifetime(deleted.id);
+        let is_recent = lifetime.last.period(PeriodUnit::Month) >= hour.period(PeriodUnit::Month);
+        if is_recent {
+            self.ledger.deleted.remove(deleted, lifetime.last);
+            self.ledger.lifetimes.insert(deleted.id, Lifetime { last: Hour::MAX, ..lifetime });
+        }
+        is_recent
+    }
+
     /// Copies all usage and history of a consumer, and returns the consumer's id.
     fn copy_usage(&mut self, source: &Self, consumer: &Consumer) -> ConsumerId {
         if let Some(usage) = source.usage.export(consumer.id) {
@@ -77,7 +98,7 @@ impl Catalog {
         if (&current.plan, &current.metadata, self.ledger.own_quota(current.id))
             != (&restored.plan, &restored.metadata, quota)
         {
-            self.cover_usage_under_own_quota(current, quota, hour);
+            self.adjust_to_own_quota(current, quota, hour);
             self.save_settings(current, &restored.plan, hour, revision);
         }
         if current.plan != restored.plan {

@@ -10,7 +10,7 @@ use gogate_cluster::{
     Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, RestoredUsage,
     state::{RestoreReport, State},
 };
-use gogate_consumers::Hour;
+use gogate_consumers::{Hour, Tally};
 use gogate_control::{backup, state_memory};
 use gogate_http::memory::Ceiling;
 use gogate_site::backup_header::BackupHeader;
@@ -79,7 +79,11 @@ pub(crate) async fn restore(
     let after_progress = |deadline| if extends_timeout { Instant::now() + timeout } else { deadline };
     let (without_secrets, revives_withdrawn) =
         (query.flag("without_secrets")?, query.flag("revive_withdrawn")?);
-    let usage = if query.flag("keep_usage")? { RestoredUsage::OfCluster } else { RestoredUsage::OfBackup };
+    let usage = if query.flag("keep_usage")? {
+        RestoredUsage::OfCluster(Hour::at(wall_clock_ms()))
+    } else {
+        RestoredUsage::OfBackup
+    };
     let has_header = |read: &[u8]| BackupHeader::split(read).is_some();
     let start =
         read_body_until(&mut body, backup::BYTES_MAX, || after_progress(deadline), has_header).await?;
@@ -104,6 +108,9 @@ pub(crate) async fn restore(
     let _memory =
         claim_memory("the backup cannot be restored", state_memory::for_restoring(&contents, encoded_bytes))
             .await?;
+    if usage != RestoredUsage::OfBackup {
+        check_usage_can_be_kept(context, &contents).await?;
+    }
     if is_dry_run {
         // A dry run must not create the cluster's encryption key. Without that key, the cluster has no secret to compare.
         let has_key = context.cluster.read(|state| state.sealed().key().is_some());
@@ -171,6 +178,25 @@ pub(crate) async fn restore(
     let nodes =
         wait_for_node_states(context, version, deadline.min(Instant::now() + ACTIVATION_TIMEOUT)).await;
     Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes, kept, warnings }))
+}
+
+/// Fails if keeping the cluster's usage would discard the bills in the backup of another cluster.
+async fn check_usage_can_be_kept(context: &Context, backup: &Backup) -> Result<(), ApiError> {
+    if backup.cluster_uuid == context.cluster.status().cluster_uuid {
+        return Ok(());
+    }
+    let losses = context.cluster.read(|state| RestoreLosses::read(state, backup, false));
+    let Tally { count, examples } =
+        run_on_blocking_thread("the usage could not be compared", move || losses.usage_only_in_backup())
+            .await?;
+    if count == 0 {
+        return Ok(());
+    }
+    Err(ApiError::Refused(format!(
+        "--keep-usage cannot combine this cluster's usage with that of another cluster, which the backup has for {}: export this \
+         cluster's usage, and restore without that flag; nothing was changed",
+        api::list_examples(count, &examples)
+    )))
 }
 
 /// Encrypts the backup's secrets for this cluster, and leaves out those that the cluster already has.

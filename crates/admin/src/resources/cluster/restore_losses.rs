@@ -75,7 +75,7 @@ impl RestoreLosses {
         now: Hour,
     ) -> Vec<String> {
         let [consumers, keys, mut usage, quotas, mut credits, access] = self.of_consumers(now);
-        if restored_usage == RestoredUsage::OfCluster {
+        if restored_usage != RestoredUsage::OfBackup {
             (usage, credits) = Default::default();
         }
         let (mut warnings, mut entries) = (Vec::from_iter(self.returning_bans(now)), Vec::new());
@@ -118,6 +118,29 @@ impl RestoreLosses {
             ));
         }
         warnings
+    }
+
+    /// Names the consumers for which the backup has usage that the cluster lacks. A cluster without consumers takes over all usage.
+    pub(super) fn usage_only_in_backup(&self) -> Tally {
+        let ([live, restored], mut lacking) = (&self.catalogs, Tally::default());
+        if live.current_and_deleted_after("").next().is_none() {
+            return lacking;
+        }
+        let admitted = |catalog: &Catalog, name: &str, month| -> u64 {
+            let namesakes = catalog.deleted_named(name).chain(catalog.directory.get(name));
+            namesakes
+                .map(|own| catalog.statement(own, month))
+                .map(|own| own.used.requests + own.credited.requests)
+                .sum()
+        };
+        let months =
+            (0..=PAST_PERIODS_MAX as u32).map(|ago| self.made_at.period(PeriodUnit::Month).earlier(ago));
+        for name in restored.current_and_deleted_after("").map(|consumer| &consumer.name) {
+            if months.clone().any(|month| admitted(restored, name, month) > admitted(live, name, month)) {
+                lacking.add(|| name.to_string());
+            }
+        }
+        lacking
     }
 
     /// Names the bans that were lifted after the backup. A new cluster has lifted none.

@@ -1,0 +1,104 @@
+//! Keeps a change of a quota from rewriting the overage of the usage before that change.
+//!
+//! Only a higher quota has an effect on earlier usage. That effect ends again if the increase turns out to be a mistake, because it
+//! is undone before the end of the next hour, or before the consumer's next request.
+
+use std::sync::Arc;
+
+use super::{
+    amounts::Amounts,
+    calendar::PlanQuotas,
+    catalog::Catalog,
+    consumer::Consumer,
+    overage_records::{Adjustment, Raise, RequestsAndTokens, pairwise},
+    plan_terms::{limits, overage_of_terms},
+};
+use crate::period::{Hour, PeriodUnit};
+
+/// The quotas of all plans, and one consumer's own quota.
+#[derive(Clone, Copy)]
+struct Quotas<'a> {
+    plans: &'a PlanQuotas,
+    own: Option<u64>,
+}
+
+impl Catalog {
+    /// Adjusts the open periods of all consumers, after the plans have changed from the `earlier` quotas to those of the calendar.
+    pub(super) fn adjust_to_edited_plans(&mut self, earlier: &PlanQuotas, now: Hour) {
+        let before = self.clone();
+        let Some(current) = before.ledger.calendar.current_quotas().filter(|current| *current != earlier)
+        else {
+            return;
+        };
+        for consumer in before.consumers_active_since(now.period(PeriodUnit::Month).first_hour()) {
+            let own = self.ledger.own_quota(consumer.id);
+            self.adjust(consumer, now, [earlier, current].map(|plans| Quotas { plans, own }));
+        }
+    }
+
+    /// Adjusts the open periods of a consumer whose own quota is about to change to `quota`.
+    pub(super) fn adjust_to_own_quota(&mut self, consumer: &Consumer, quota: Option<u64>, hour: Hour) {
+        let calendar = Arc::clone(&self.ledger.calendar);
+        let Some(plans) = calendar.current_quotas() else { return };
+        let versions = [self.ledger.own_quota(consumer.id), quota].map(|own| Quotas { plans, own });
+        self.adjust(consumer, self.ledger.effective_hour(consumer.id, hour), versions);
+    }
+
+    fn adjust(&mut self, consumer: &Consumer, hour: Hour, versions: [Quotas<'_>; 2]) {
+        for period in PeriodUnit::ALL.map(|unit| hour.period(unit)) {
+            let [old, new] = versions.map(|Quotas { plans, own }| {
+                move |plan: &str| limits(plans.get(plan).copied(), own, period.unit)
+            });
+            let former = self.former_plans(consumer.id, period).iter().map(|(plan, _)| plan);
+            if former.chain([&consumer.plan]).all(|plan| old(plan) == new(plan)) {
+                continue;
+            }
+            let terms = self.terms(consumer.id, &consumer.plan, period);
+            let records = &mut self.ledger.additions.overage;
+            let adjustment = adjusted(records.adjustment(consumer.id, period), &terms, hour, [&old, &new]);
+            records.set_adjustment(consumer.id, period, adjustment);
+        }
+    }
+}
+
+fn sum(amounts: impl IntoIterator<Item = RequestsAndTokens>) -> RequestsAndTokens {
+    amounts.into_iter().fold([0; 2], |sum, amount| pairwise(sum, amount, u64::saturating_add))
+}
+
+fn adjusted(
+    mut adjustment: Adjustment,
+    terms: &[(Arc<str>, Amounts)],
+    hour: Hour,
+    [old, new]: [&impl Fn(&str) -> Option<RequestsAndTokens>; 2],
+) -> Adjustment {
+    let by_term =
+        terms.iter().map(|(plan, _)| Arc::clone(plan)).zip(overage_of_terms(terms, old, adjustment.covered));
+    let (remaining, ended): (Vec<_>, Vec<_>) = by_term.partition(|(plan, _)| new(plan).is_some());
+    adjustment.retained.extend(ended.into_iter().filter(|(_, overage)| *overage != [0; 2]));
+
+    let overage_with = |covered| sum(overage_of_terms(terms, new, covered));
+    let (before, after) =
+        (sum(remaining.into_iter().map(|(_, overage)| overage)), overage_with(adjustment.covered));
+    let used = sum(terms.iter().map(|(_, used)| used.requests_and_tokens()));
+    let is_recent = |raise: &Raise| hour.previous() <= raise.hour || raise.used == used;
+    let recently_forgiven = adjustment.last_raise.filter(is_recent).map_or([0; 2], |raise| raise.forgiven);
+    let allowed = sum([before, recently_forgiven]);
+    for index in 0..2 {
+        // The overage shrinks as the covered usage grows, so a binary search finds the least that is enough.
+        let (mut low, mut high) = (adjustment.covered[index], used[index]);
+        while after[index] > allowed[index] && low < high {
+            let middle = low.midpoint(high);
+            if overage_with([middle; 2])[index] > allowed[index] {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        adjustment.covered[index] = low;
+    }
+    if before != after {
+        let forgiven = pairwise(allowed, overage_with(adjustment.covered), u64::saturating_sub);
+        adjustment.last_raise = (forgiven != [0; 2]).then_some(Raise { hour, used, forgiven });
+    }
+    adjustment
+}
