@@ -3,7 +3,7 @@
 use http::header;
 
 use crate::{
-    document::{Action, Document, PolicyKind, Timeouts},
+    document::{Action, BodyMode, Document, PolicyKind, Timeouts},
     problem::Problem,
 };
 
@@ -20,6 +20,12 @@ fn problem_of(kind: &PolicyKind, has_user: bool) -> Option<(&'static str, &'stat
             Some((
                 "names no user, so all of its users can read each other's stored responses",
                 "list a header such as X-User in `response_headers` or `identity_headers`",
+            ))
+        }
+        PolicyKind::ExtProc(own) if own.response_body == BodyMode::Buffered && own.max_body <= 1 << 20 => {
+            Some((
+                "withholds each stream until it ends, and a response above `max_body` fails but is still charged; 1 MiB holds about 3,500 streamed tokens",
+                "set `response_body: streamed`, or raise `max_body`",
             ))
         }
         PolicyKind::RequestHeaders(edit) => edit.set.iter().chain(&edit.add).find_map(|(name, _)| {
@@ -60,21 +66,21 @@ pub(crate) fn find_ineffective_policies(document: &Document) -> impl Iterator<It
     })
 }
 
-/// Reports the services of each route that have the default `timeouts.request` or `timeouts.idle`. The providers' SDKs wait ten
+/// Reports the services of each route that have the default `timeouts.request`. The providers' SDKs wait ten
 /// times as long.
 pub(crate) fn find_default_timeouts(document: &Document) -> impl Iterator<Item = Problem> {
     document.routes.iter().enumerate().filter_map(|(index, route)| {
         let Action::Models(models) = &route.action else { return None };
         let has_default = |name: &&String| {
             let (own, default) = (document.services.get(*name).map(|service| &service.timeouts), Timeouts::default());
-            own.is_some_and(|own| own.idle == default.idle || (own.request == default.request && route.timeout.is_none()))
+            own.is_some_and(|own| own.request == default.request && route.timeout.is_none())
         };
         let services: Vec<_> = models.services().iter().filter(has_default).map(|name| format!("`{name}`")).collect();
         let problem = format!(
             "a model of {} may think for only the default of 60 s; a slower response is lost, but still charged",
             services.join(" or ")
         );
-        let remedy = "set both timeouts of the service, as in `timeouts: { request: 10m, idle: 10m }`";
+        let remedy = "set the service's timeout, as in `timeouts: { request: 10m }`";
         (!services.is_empty()).then(|| Problem { path: format!("routes[{index}].models"), ..Problem::general(problem, Some(remedy.into())) })
     })
 }

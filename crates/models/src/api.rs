@@ -185,8 +185,8 @@ pub(super) const OUTPUT_LIMIT_PLACES: [&str; 9] = [
     "inferenceconfig.maxtokens",
 ];
 
-/// The keys at any depth whose value may be an image, a sound or a file in base64.
-pub(super) const EMBEDDED_MEDIA_KEYS: [&str; 11] = [
+/// The keys at any depth whose value may be an image, a sound, a file or encrypted reasoning in base64.
+pub(super) const EMBEDDED_MEDIA_KEYS: [&str; 15] = [
     "bytes",
     "url",
     "image_url",
@@ -198,6 +198,10 @@ pub(super) const EMBEDDED_MEDIA_KEYS: [&str; 11] = [
     "data",
     "file_data",
     "result",
+    "signature",
+    "encrypted_content",
+    "thought_signature",
+    "thoughtsignature",
 ];
 
 /// The ends of the places that refer to an image or a file outside the request.

@@ -661,3 +661,22 @@ fn the_last_input_of_a_stream_replaces_the_first_unless_it_is_a_placeholder() {
         );
     }
 }
+
+#[test]
+fn the_usage_is_due_after_the_end_of_an_item_until_the_next_item_begins() {
+    for kind in ["response.output_text.done", "content_block_stop"] {
+        let stream =
+            [json!({ "type": "ping" }), json!({ "type": kind }), json!({ "type": "content_block_start" })];
+        let is_due = |count: usize| tally_of(&stream[..count]).is_usage_due(ESTIMATE);
+        assert_eq!([1, 2, 3].map(is_due), [false, true, false], "{kind}");
+    }
+}
+
+#[test]
+fn neither_an_empty_answer_nor_a_broken_connection_costs_the_output_limit() {
+    let finish = [json!({ "choices": [{ "delta": { "content": "" }, "finish_reason": "content_filter" }] })];
+    let (mut empty, mut broken) = (tally_of(&finish), tally_of(&finish));
+    (empty.expects_answer, broken.has_broken) = (true, true);
+    assert_eq!(empty.usage(ESTIMATE, Work::Complete), estimated(500, 0));
+    assert_eq!(broken.usage(ESTIMATE, Work::Interrupted { unseen: Duration::ZERO }), estimated(500, 0));
+}

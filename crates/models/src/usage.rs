@@ -124,6 +124,10 @@ pub struct UsageTally {
     pub status: ResponseStatus,
     /// Whether the model has finished its output, and the rest of the response may still report the usage.
     pub awaits_usage: bool,
+    /// Whether the response has ended early for a reason that the client has not caused.
+    pub has_broken: bool,
+    /// Whether the latest event has ended an item of the output. Only the usage may follow such an event.
+    follows_item_end: bool,
     /// The number of choices that have reported a `finish_reason`.
     finished_choices: u64,
     /// The size of the objects that could not be parsed.
@@ -210,7 +214,7 @@ enum ObjectKind {
     Other,
     Completion,
     Preamble,
-    /// An event that repeats the text of earlier events.
+    /// An event that ends an item of the output, and may repeat the text of earlier events.
     Repetition,
     Error,
 }
@@ -253,7 +257,11 @@ impl UsageTally {
             (Key::Type, 0, Value::Text(name)) if PREAMBLE_EVENTS.contains(&name) => {
                 kind = ObjectKind::Preamble;
             }
-            (Key::Type, 0, Value::Text(name)) if name.ends_with(b".done") => kind = ObjectKind::Repetition,
+            (Key::Type, 0, Value::Text(name))
+                if name.ends_with(b".done") || name == b"content_block_stop" =>
+            {
+                kind = ObjectKind::Repetition;
+            }
             (Key::Status, 0, Value::Text(status)) => self.status = ResponseStatus::parse(status),
             (Key::Timings, 0, Value::Object) => self.batch.is_from_llama_cpp = true,
             (Key::Stop, 0, Value::Boolean(true)) => object.ends_output = true,
@@ -316,6 +324,9 @@ impl UsageTally {
             self.unreported_bytes += object.text_bytes;
             self.unreported_objects += u64::from(object.text_bytes > 0);
         }
+        if object.kind != ObjectKind::Empty {
+            self.follows_item_end = object.kind == ObjectKind::Repetition;
+        }
         let is_output = match object.kind {
             ObjectKind::Empty | ObjectKind::Preamble => false,
             ObjectKind::Completion => object.text_bytes > 0 || object.reports_output || self.awaits_usage,
@@ -349,11 +360,11 @@ impl UsageTally {
         self.awaits_usage = true;
     }
 
-    /// Returns whether all choices of the request have finished, and the usage has not arrived yet.
+    /// Returns whether the output may be complete, and the usage has not arrived yet.
     pub fn is_usage_due(&self, estimate: Estimate) -> bool {
-        self.awaits_usage
-            && !self.is_output_reported
-            && self.finished_choices >= estimate.prompts.saturating_mul(estimate.choices)
+        let have_all_finished =
+            self.awaits_usage && self.finished_choices >= estimate.prompts.saturating_mul(estimate.choices);
+        !self.is_output_reported && (have_all_finished || self.follows_item_end)
     }
 
     /// Records bytes of the response that cannot be parsed, and that may therefore be generated output.
@@ -398,12 +409,15 @@ impl UsageTally {
             return Usage { tokens, is_estimated: false };
         }
         let seen = self.seen_output();
-        // A complete response without text has other output, such as an image. A finished output may include hidden
-        // reasoning, which only the unread usage would have shown.
+        // A complete response without text may have other output, such as an image. A finished output may include hidden
+        // reasoning, which only the usage would have shown, and for which a client must not avoid paying by leaving early.
+        let may_hide_output = !self.expects_answer
+            || self.batch.truncated_choices > 0
+            || self.unreadable_bytes > END_MARKER_BYTES;
         let (may_be_at_limit, unseen) = match work {
             Work::Interrupted { .. } if has_end_marker => (false, Duration::ZERO),
-            Work::Interrupted { unseen } => (self.awaits_usage, unseen),
-            Work::Complete | Work::Refused => (seen == 0, Duration::ZERO),
+            Work::Interrupted { unseen } => (self.awaits_usage && !self.has_broken, unseen),
+            Work::Complete | Work::Refused => (seen == 0 && may_hide_output, Duration::ZERO),
         };
         let output = if is_final {
             seen

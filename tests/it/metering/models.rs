@@ -458,7 +458,7 @@ fn policies_without_an_effect_on_models_cause_warnings() {
 fn a_model_with_the_default_timeout_causes_a_warning() {
     for (timeouts, route, warns) in [
         ("", "", true),
-        ("request: 5m", "", true),
+        ("request: 5m", "", false),
         ("idle: 5m", "", true),
         ("idle: 5m", "timeout: 5m, ", false),
         ("request: 5m, idle: 5m", "", false),
@@ -592,4 +592,31 @@ fn a_provider_has_its_own_base_path_and_host_and_only_the_operator_selects_its_a
         ["host", "openai-organization", "openai-project"].map(|name| request.field(name)),
         [Some("a.test"), None, Some("ours")]
     );
+}
+
+#[test]
+fn a_request_that_a_drain_cuts_short_is_free() {
+    let (peers, accepted) = mpsc::channel();
+    let provider = Upstream::start(move |peer| peers.send(peer).unwrap());
+    let mut cluster = TestCluster::prepare(1);
+    let more = "policies: { keys: { api_key: { consumers: true } } }\nplans: { open: {} }";
+    let mut command = harness::gogate();
+    command.env("GOGATE_DRAIN_DEADLINE", "100ms");
+    cluster.start_node_with_command(0, command);
+    cluster.wait_until_ready();
+    let route = "policies: [keys], models: { fast: [{ service: cloud }] }";
+    cluster.apply(0, &document(&[("cloud", provider.address)], route, more));
+    let key = new_key(&cluster, "acme", "open");
+    let (mut client, body) = (Peer::connect(cluster.web(0)), r#"{"model":"fast"}"#);
+    client.send(&format!(
+        "POST {CHAT} HTTP/1.1\r\nhost: a\r\nx-api-key: {key}\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    ));
+    let mut waiting = accepted.recv_timeout(TIMEOUT).unwrap();
+    waiting.request().unwrap();
+    cluster.stop(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    crate::metering::consumers::await_usage(&cluster, "acme", 1);
+    assert_eq!(usage(&cluster, "acme")["tokens"], json!({ "input": 0, "output": 0 }));
 }

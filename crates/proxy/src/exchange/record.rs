@@ -461,6 +461,9 @@ impl Drop for Record {
         let now = Instant::now();
         let total = now.saturating_duration_since(self.started);
         if let Some(call) = &self.model_call {
+            if self.client.worker.is_past_drain_deadline() {
+                call.waive_attempt();
+            }
             call.settle();
             // A provider can report its failure in the body of a successful response.
             if call.has_failed() && matches!(self.settlement.outcome(), Outcome::Completed(_)) {

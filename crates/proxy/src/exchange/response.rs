@@ -292,8 +292,9 @@ impl RequestContext {
             let mut response = gogate_models::errors::error_response(error, self.request_id(), is_stream);
             // An extension has failed on the model's answer. A repetition would be charged again, and would probably fail again.
             if matches!(error, ProxyError::Extension(..))
-                && self.record.model_call.as_ref().is_some_and(|call| call.has_generated())
+                && let Some(call) = self.record.model_call.as_ref().filter(|call| call.has_generated())
             {
+                call.tally().has_broken = true;
                 gogate_models::headers::prevent_retry(response.headers_mut());
             }
             response.map(LocalBody::Full)

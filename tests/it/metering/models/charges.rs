@@ -134,6 +134,10 @@ impl Case {
         let error = chunk(&self.frame(ERROR)) + &chunk("");
         match self.first {
             FirstTarget::Status(status) => next_request().send(&(self.head(status) + &error)),
+            FirstTarget::ErrorInBody if self.is_stream && self.path == MESSAGES => {
+                let start = r#"{"type":"message_start","message":{"usage":{"input_tokens":50000,"output_tokens":1}}}"#;
+                next_request().send(&(self.head(200) + &chunk(&self.frame(start)) + &error));
+            }
             FirstTarget::ErrorInBody => next_request().send(&(self.head(200) + &error)),
             FirstTarget::TimesOut => {}
         }

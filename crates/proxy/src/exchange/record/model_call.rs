@@ -177,6 +177,12 @@ impl ModelCall {
     fn charge_attempt(&self, CallState { attempt, charges, is_estimated, .. }: &mut CallState) {
         let Some((target, metrics)) = attempt.target.take() else { return };
         let work = attempt.work(self.is_stream);
+        attempt.tally.has_broken |=
+            matches!(attempt.outcome, Some(Outcome::FailedBeforeOutput | Outcome::FailedAfterOutput));
+        if work == Work::Refused && attempt.tally.reported_total().is_none() {
+            // Anthropic reports the input before it knows whether it has the capacity to respond.
+            attempt.tally.forget_counts();
+        }
         let (usage, earlier) = (attempt.tally.usage(self.estimate, work), charges.len());
         let at_service =
             |(model, tokens)| (UsageTarget { service: Arc::clone(&target.service), model }, tokens);
@@ -198,6 +204,14 @@ impl ModelCall {
         self.charge_attempt(state);
         if let Some(reservation) = state.reservation.take().filter(|_| !state.charges.is_empty()) {
             reservation.settle_by_target(&state.charges);
+        }
+    }
+
+    /// Makes the current attempt free because the gateway has cut it short, unless the provider has reported its usage.
+    pub(in crate::exchange) fn waive_attempt(&self) {
+        let CallState { attempt, is_followed, .. } = &mut *self.state.borrow_mut();
+        if !*is_followed && attempt.outcome.is_none() && attempt.tally.reported_total().is_none() {
+            attempt.target = None;
         }
     }
 

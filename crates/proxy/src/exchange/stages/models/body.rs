@@ -215,13 +215,14 @@ impl ModelBody {
     }
 
     /// Returns whether the end of a stream's output must be withheld until the usage arrives. Many clients close the
-    /// connection at `finish_reason`, and would otherwise be charged the output limit.
+    /// connection at `finish_reason` or at the end of an item, and would otherwise be charged an estimate.
     fn must_wait_for_usage(&mut self, cx: &mut Context<'_>) -> bool {
         let is_due = self.progress == Progress::Output
             && matches!(self.format, BodyFormat::Events { .. })
             && self.withheld.len() < WITHHELD_BYTES_MAX
             && self.call.tally().is_usage_due(self.call.estimate);
         if !is_due {
+            self.usage_timer = None;
             return false;
         }
         let timer = self.usage_timer.get_or_insert_with(|| Box::pin(sleep(USAGE_WAIT_MAX)));
