@@ -20,7 +20,10 @@ use kube::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{json, value::RawValue};
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout_at},
+};
 use tracing::warn;
 
 use crate::{
@@ -36,7 +39,8 @@ const COMPRESSED_BYTES_MAX: usize = 1000 * 1024;
 const UNCOMPRESSED_BYTES_MAX: u64 = 256 << 20;
 
 /// The minimum pause between two writes of a ConfigMap, which combines the changes of a deployment.
-const SAVE_INTERVAL: Duration = Duration::from_millis(500);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+const REWRITE_INTERVAL: Duration = Duration::from_secs(60);
 const FAILED_SAVE_DELAY: Duration = Duration::from_secs(10);
 
 /// The content of one ConfigMap.
@@ -75,15 +79,27 @@ impl SavedObjects {
         }
     }
 
-    /// Returns whether objects of this kind are saved. The gateway has its own copy of the endpoints and of the Secrets.
+    /// Returns whether objects of this kind are saved. The gateway has its own copy of the Secrets.
     pub fn covers(kind: Kind) -> bool {
-        kind.is_namespaced() && !kind.is_read_by_name() && kind != Kind::EndpointSlice
+        kind.is_namespaced() && !kind.is_read_by_name()
     }
 
     /// Returns the fields of an object on which a translation depends, or `None` if the object is not saved.
     pub fn serialize(&self, id: &ObjectId, object: &DynamicObject) -> Option<Box<RawValue>> {
         if !Self::covers(id.kind) || !self.namespaces.borrow().contains_key(&id.name.namespace) {
             return None;
+        }
+        if id.kind == Kind::EndpointSlice {
+            // The other fields change with every Pod, and would take most of the space.
+            let ObjectMeta { name, namespace, labels, .. } = &object.metadata;
+            let endpoints = object.data["endpoints"].as_array().into_iter().flatten();
+            let endpoints: Vec<_> = endpoints
+                .map(|own| json!({ "addresses": own["addresses"], "conditions": own["conditions"], "zone": own["zone"] }))
+                .collect();
+            let metadata = json!({ "name": name, "namespace": namespace, "labels": labels });
+            let slice =
+                json!({ "metadata": metadata, "ports": object.data["ports"], "endpoints": endpoints });
+            return serde_json::value::to_raw_value(&slice).ok();
         }
         let mut metadata =
             ObjectMeta { resource_version: None, managed_fields: None, ..object.metadata.clone() };
@@ -144,10 +160,13 @@ impl SavedObjects {
 
     /// Keeps the ConfigMaps up to date. `coverage_of` returns `None` for a namespace that is deleted.
     pub async fn run(&self, coverage_of: impl Fn(&str) -> Option<Coverage>) {
-        // Another replica may have written the ConfigMaps since this replica's last term.
-        self.unsaved.borrow_mut().extend(self.namespaces.borrow().keys().cloned());
-        let mut failing = BTreeSet::new();
+        let (mut failing, mut rewrite_at) = (BTreeSet::new(), Instant::now());
         loop {
+            // Another replica may have written the ConfigMaps before this term, and a deployment tool may empty them.
+            if Instant::now() >= rewrite_at {
+                self.unsaved.borrow_mut().extend(self.namespaces.borrow().keys().cloned());
+                rewrite_at = Instant::now() + REWRITE_INTERVAL;
+            }
             let mut pause = SAVE_INTERVAL;
             for namespace in self.unsaved.take() {
                 let Err(error) = self.save(&namespace, coverage_of(&namespace)).await else {
@@ -167,7 +186,7 @@ impl SavedObjects {
                 }
             }
             sleep(pause).await;
-            self.has_unsaved.notified().await;
+            _ = timeout_at(rewrite_at, self.has_unsaved.notified()).await;
         }
     }
 
@@ -176,7 +195,15 @@ impl SavedObjects {
         namespace: &str,
         coverage: Option<Coverage>,
     ) -> Result<(), Box<dyn std::error::Error>> {
-        let mut bytes = coverage.map(|coverage| self.compress(namespace, coverage)).transpose()?;
+        let mut bytes = None;
+        if let Some(mut coverage) = coverage {
+            let complete = bytes.insert(self.compress(namespace, &coverage)?);
+            if complete.len() > COMPRESSED_BYTES_MAX {
+                // The gateway has its own copy of the endpoints that routes use.
+                coverage.kinds.retain(|kind| *kind != Kind::EndpointSlice);
+                bytes = Some(self.compress(namespace, &coverage)?);
+            }
+        }
         // The previous copy is removed in this case, because it may lack a protection that was added since.
         if bytes.take_if(|bytes| bytes.len() > COMPRESSED_BYTES_MAX).is_some() {
             warn!(namespace, "the objects of this namespace do not fit into a ConfigMap, and are not saved");
@@ -186,15 +213,15 @@ impl SavedObjects {
         Ok(())
     }
 
-    fn compress(&self, namespace: &str, Coverage { uid, kinds }: Coverage) -> io::Result<Vec<u8>> {
+    fn compress(&self, namespace: &str, Coverage { uid, kinds }: &Coverage) -> io::Result<Vec<u8>> {
         let namespaces = self.namespaces.borrow();
         let objects_of = |kind: Kind| {
             let objects = namespaces.get(namespace).into_iter().flatten();
             objects.filter(|(id, _)| id.kind == kind).map(|(_, object)| object).collect()
         };
-        let kinds = kinds.into_iter().map(|kind| (kind.name().to_owned(), objects_of(kind))).collect();
+        let kinds = kinds.iter().map(|kind| (kind.name().to_owned(), objects_of(*kind))).collect();
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
-        serde_json::to_writer(io::BufWriter::new(&mut encoder), &SavedNamespace { uid, kinds })?;
+        serde_json::to_writer(io::BufWriter::new(&mut encoder), &SavedNamespace { uid: uid.clone(), kinds })?;
         encoder.finish()
     }
 

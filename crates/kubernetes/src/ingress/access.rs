@@ -49,8 +49,8 @@ fn networks(ingress: &Ingress<'_>, name: &str) -> Result<Option<Vec<String>>, De
 fn body_bytes(ingress: &Ingress<'_>) -> Result<u64, Denial> {
     let parse = |value: &str| {
         let digits = value.trim_end_matches(char::is_alphabetic);
-        let exponent =
-            ["", "k", "m", "g"].iter().position(|unit| unit.eq_ignore_ascii_case(&value[digits.len()..]))?;
+        let suffix = value[digits.len()..].trim_end_matches(['b', 'B']);
+        let exponent = ["", "k", "m", "g"].iter().position(|unit| unit.eq_ignore_ascii_case(suffix))?;
         digits.parse::<u64>().ok()?.checked_mul(1 << (10 * exponent))
     };
     Ok(ingress

@@ -160,12 +160,19 @@ fn tls(builder: &mut PartBuilder<'_>, ingress: &Ingress<'_>) -> Result<ServiceTl
     let server_name = ingress.text("proxy-ssl-name").map(str::to_owned);
     let mut tls = ServiceTlsSpec { verify: Some(verify), server_name, ..ServiceTlsSpec::default() };
     if ingress.raw("proxy-ssl-secret").is_some() {
-        let secret = ingress.referenced(builder, Kind::Secret, "proxy-ssl-secret")?;
+        let id = ingress.reference(Kind::Secret, "proxy-ssl-secret")?;
+        let has_key = match ingress.referenced(builder, Kind::Secret, "proxy-ssl-secret") {
+            Ok(secret) => secret.spec.data.contains_key("tls.key"),
+            Err(_) if builder.rejections.is_forbidden(&id) => {
+                builder.rejections.active.key_pair_of(&id.name).is_some()
+            }
+            Err(denial) => return Err(denial),
+        };
         if verify {
-            tls.ca_file = Some(builder.add_ca_bundle(std::slice::from_ref(&secret.id))?);
+            tls.ca_file = Some(builder.add_ca_bundle(std::slice::from_ref(&id))?);
         }
-        if secret.spec.data.contains_key("tls.key") {
-            let pair = builder.add_key_pair(&secret.id.name)?;
+        if has_key {
+            let pair = builder.add_key_pair(&id.name)?;
             pair.ignored_update.into_iter().for_each(|message| ingress.warn(Reason::Differs, message));
             tls.cert_file = Some(pair.reference);
             tls.key_file.clone_from(&tls.cert_file);

@@ -237,6 +237,11 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
                     ingress.name()
                 );
                 rival.ingress.warn(Reason::Denied, problem);
+                let effect = format!(
+                    "annotation `{annotation}` takes the host `{name}` from Ingress {}",
+                    rival.ingress.name()
+                );
+                ingress.warn(Reason::Differs, effect);
             }
         }
     };

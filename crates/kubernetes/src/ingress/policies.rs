@@ -120,7 +120,8 @@ pub(super) fn shared_policies(
 
 fn https_redirect(ingress: &Ingress<'_>, tls: &HostTls<'_>) -> Result<Option<PolicySpec>, Denial> {
     let is_forced = ingress.strict_flag("force-ssl-redirect")?.unwrap_or(false);
-    let is_enabled = ingress.strict_flag("ssl-redirect")?.unwrap_or(true);
+    let is_enabled =
+        ingress.text("ssl-redirect").is_none() || ingress.strict_flag("ssl-redirect")? == Some(true);
     Ok((is_forced || (is_enabled && tls.requested_by.iter().any(|other| other.may_affect(ingress))))
         .then(|| PolicySpec { https_only: Some(true), ..PolicySpec::default() }))
 }

@@ -49,7 +49,7 @@ impl Snippets {
     pub fn extend(&mut self, text: &str, context: SnippetContext) -> Result<(), String> {
         let result = snippet::parse(text).and_then(|all| self.add_all(&all, context));
         self.has_host_failure |= result.is_err() && context == SnippetContext::Server;
-        result
+        result?
     }
 
     pub fn restricts_access(&self) -> bool {
@@ -66,8 +66,13 @@ impl Snippets {
         })
     }
 
-    fn add_all(&mut self, directives: &[Statement], context: SnippetContext) -> Result<(), String> {
-        let (mut rewrites, mut has_returned) = (Vec::new(), false);
+    /// The inner result is that of the directives for response headers.
+    fn add_all(
+        &mut self,
+        directives: &[Statement],
+        context: SnippetContext,
+    ) -> Result<Result<(), String>, String> {
+        let (mut rewrites, mut has_returned, mut header_failure) = (Vec::new(), false, Ok(()));
         for directive in directives {
             match (&words(directive)[..], context) {
                 // nginx never reaches a `rewrite` after a `return`.
@@ -79,6 +84,10 @@ impl Snippets {
                     if is_sent_to_auth_service(name, value) => {}
                 ([name, ..], _) if directive.block.is_none() && self.skips(name) => {}
                 (words, SnippetContext::Auth) => return Err(unsupported(words)),
+                // A response header that cannot be translated protects nothing, so the other teams on the host must not be denied.
+                (words @ ["add_header" | "more_set_headers", ..], _) => {
+                    header_failure = header_failure.and(self.add(words, directive.block.as_deref(), context));
+                }
                 (words, _) => {
                     has_returned |= words.first() == Some(&"return");
                     self.add(words, directive.block.as_deref(), context)?;
@@ -94,7 +103,7 @@ impl Snippets {
             let conditions = route.r#match.clone().unwrap_or_default();
             self.push_location(SnippetRoute { route, policy }, conditions, FIRST_REWRITE_PRIORITY - index)?;
         }
-        Ok(())
+        Ok(header_failure)
     }
 
     /// Returns whether a directive can be left out.
@@ -123,6 +132,12 @@ impl Snippets {
             (["more_set_input_headers", lines @ ..], None) => set_lines(&mut self.request_headers, lines)?,
             (["proxy_hide_header" | "more_clear_headers", names @ ..], None) => {
                 names.iter().try_for_each(|name| set_header(&mut self.response_headers, name, ""))?;
+            }
+            // Linkerd's header names the Service. It is not needed, because gogate connects to the Pods.
+            (["proxy_set_header" | "grpc_set_header", name, value], None)
+                if name.eq_ignore_ascii_case("l5d-dst-override") && value.contains('$') =>
+            {
+                set_header(&mut self.request_headers, name, "")?;
             }
             (["proxy_set_header", name, value], None)
                 if snippet::is_redundant_header(name, &with_standard_variables(value)) => {}

@@ -171,7 +171,11 @@ impl<'a> PartBuilder<'a> {
 
 /// Returns the readable part of the name of a secret that was derived from these objects.
 fn label_of(ids: &[ObjectId]) -> String {
-    ids.iter().map(|id| id.name.to_string()).collect::<Vec<_>>().join("/")
+    // A Secret and a ConfigMap can have the same name.
+    let label = |id: &ObjectId| {
+        if id.kind == Kind::ConfigMap { format!("{}/configmap", id.name) } else { id.name.to_string() }
+    };
+    ids.iter().map(label).collect::<Vec<_>>().join("/")
 }
 
 /// Checks CA certificates as a node would, because a node's refusal would affect the whole listener.

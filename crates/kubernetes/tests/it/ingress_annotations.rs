@@ -175,3 +175,20 @@ fn a_rewrite_accepts_long_repetitions_of_classes() {
     cluster.ingress("shop/a", r"Prefix shop.test/([\w-]{1,64}) old", &[("rewrite-target", "/$1")]);
     assert_eq!(cluster.targets([URL]), ["old"]);
 }
+
+#[test]
+fn common_variants_of_harmless_annotations_deny_nothing() {
+    let linkerd =
+        "proxy_set_header l5d-dst-override $service_name.$namespace.svc.cluster.local:$service_port;";
+    for annotation in [("proxy-body-size", "50mb"), ("ssl-redirect", ""), ("configuration-snippet", linkerd)]
+    {
+        assert_eq!(annotated(&[annotation]).targets([URL]), ["old"], "{annotation:?}");
+    }
+}
+
+#[test]
+fn an_untranslatable_response_header_of_the_owner_does_not_deny_another_team() {
+    let mut cluster = annotated(&[("server-snippet", "add_header X-Request-Id $request_id;")]);
+    cluster.ingress("rival/b", "Prefix shop.test/blog old", &[]);
+    assert_eq!(cluster.targets([URL, "shop.test/blog"]), ["503", "old"]);
+}

@@ -41,10 +41,16 @@ fn servers_after_losing_the_shop() -> (MockServers, Value) {
         add_object(state, "secrets", "shop/ca", json!({ "stringData": { "ca.crt": pair.cert.pem() } }));
         let users = json!({ "auth": "ada:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=" });
         add_object(state, "secrets", "shop/users", json!({ "stringData": users }));
-        let protection = [("auth-type", "basic"), ("auth-secret", "users"), ("auth-tls-secret", "ca")];
+        let protection = [("auth-type", "basic"), ("auth-secret", "users"), ("auth-tls-secret", "ca"), ("backend-protocol", "HTTPS"), ("proxy-ssl-secret", "tls")];
         let mut ingress = manifest("Prefix shop.test/ web", &protection);
         ingress["spec"]["tls"] = json!([{ "secretName": "tls" }]);
         add_object(state, "ingresses", "shop/web", ingress);
+        let slice = json!({
+            "metadata": { "labels": { "kubernetes.io/service-name": "web" } },
+            "ports": [{ "port": 80 }],
+            "endpoints": [{ "addresses": ["192.0.2.1"], "conditions": { "ready": true } }],
+        });
+        add_object(state, "endpointslices", "shop/web", slice);
         state.saved_objects.insert(SHOP_CONFIG_MAP, json!({}));
     });
     let controller = servers.start_controller_with(&ARGUMENTS);
@@ -68,11 +74,15 @@ fn the_routes_of_an_unreadable_namespace_stay_while_the_changes_of_others_apply(
     assert!(before.to_string().contains("users_file") && before.to_string().contains("client_ca_file"));
     // The second controller depends on what the first one has saved again.
     for _ in 0..2 {
-        let applied = servers.update(|state| state.parts.len());
+        let applied = servers.update(|state| {
+            state.instances.clear();
+            state.parts.len()
+        });
         let _controller = servers.start_controller_with(&ARGUMENTS);
         servers.wait_until(|state| state.parts.len() > applied && serves_blog(state));
         servers.update(|state| {
             let after = state.parts.last().unwrap();
+            assert!(state.instances.values().any(|set| *set == json!([{ "address": "192.0.2.1:80" }])));
             let routes = after["routes"].as_array().unwrap();
             assert!(
                 before["routes"].as_array().unwrap().iter().all(|route| routes.contains(route)),
