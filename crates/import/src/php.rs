@@ -41,6 +41,8 @@ const PHP_ADVICE: &str = "PHP: scripts must exist below `root` on every node. Ro
     running or being served.";
 const NO_FALLBACK_ADVICE: &str = "PHP: /no-fallback.php must not exist, so that missing paths get 404.";
 const FALLBACK_HINT: &str = "the fallback must be a script that runs below the same root, for all requests";
+const PROXIED_INDEX_HINT: &str =
+    "directories do not reach the service that runs their index script; add `fallback_service`";
 const INDEX_HINT: &str = "some directories run no index script, because it has another root or other rules";
 const PATH_INFO_HINT: &str = "a path such as /a.php/b runs a.php instead of the fallback";
 
@@ -187,6 +189,11 @@ impl<'a> Site<'a> {
         let Some(target) = target else {
             if index_targets.next().is_some() {
                 self.output.add_note(Note { hint: INDEX_HINT.into(), ..note.clone() });
+            } else if index_cases
+                .iter()
+                .any(|(other, _)| matches!(cases[*other].then.action, Action::Service(_)))
+            {
+                self.output.add_note(Note { hint: PROXIED_INDEX_HINT.into(), ..note.clone() });
             }
             return self.hide_source(index, with_files(&case.then, plain));
         };

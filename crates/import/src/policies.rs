@@ -28,7 +28,7 @@ pub(super) enum Policy {
 }
 
 /// Collects header changes for a `request_headers` or `response_headers` policy.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct HeaderChanges {
     pub(super) remove: Vec<String>,
     set: Map<String>,
@@ -95,6 +95,14 @@ impl Policy {
 }
 
 impl HeaderChanges {
+    /// Returns changes that keep the existing values of the headers which `self` replaces.
+    pub(super) fn adding_instead_of_setting(mut self) -> Self {
+        let (both, only_set): (Map<_>, Map<_>) =
+            self.set.into_iter().partition(|(name, _)| self.add.contains_key(name));
+        self.add.extend(only_set);
+        Self { set: both, ..self }
+    }
+
     /// Sets a header, replacing an earlier value for the same name.
     pub(super) fn set(&mut self, name: &str, value: &str) {
         self.set.retain(|existing, _| !existing.eq_ignore_ascii_case(name));

@@ -11,8 +11,8 @@ use super::{
 };
 use crate::{
     cases::{
-        CandidateRoutes, Condition, RouteOutcome, all_fail_closed, branch_on_condition, fail_closed,
-        for_all_requests, prepend_header_policy, prepend_policy,
+        Action, CandidateRoute, CandidateRoutes, Condition, RouteOutcome, all_fail_closed,
+        branch_on_condition, fail_closed, for_all_requests, prepend_header_policy, prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes},
     files::FILES_ADVICE,
@@ -229,8 +229,20 @@ impl<'a> CaddyTranslator<'a> {
                 edit.remove.extend(is_request.then(|| name.to_owned()));
             }
         }
+        // Caddy sets a response header before it calls the service, whose values are then added, unless the directive is deferred.
+        let is_deferred =
+            lines.iter().any(|(_, line)| line[0] == "defer" || line[0].starts_with(['-', '?', '>']));
+        let for_services =
+            (!is_request && !is_deferred).then(|| edit.clone().adding_instead_of_setting().response_policy());
         let policy = if is_request { edit.request_policy() } else { edit.response_policy() };
-        policy.iter().fold(after, |after, policy| prepend_header_policy(policy, after))
+        let prepend = |case: CandidateRoute| {
+            let own = for_services
+                .as_ref()
+                .filter(|_| matches!(case.then.action, Action::Service(_)))
+                .unwrap_or(&policy);
+            own.iter().fold(vec![case], |after, policy| prepend_header_policy(policy, after))
+        };
+        after.into_iter().flat_map(prepend).collect()
     }
 }
 

@@ -145,19 +145,25 @@ impl<'a> NginxTranslator<'a> {
         for name in ["auth_basic", "auth_request"] {
             scope
                 .last_directive_named(name)
-                .filter(|rule| rule.argument(0) == "off")
+                .filter(|rule| scope.expand_variables(rule.argument(0)).as_deref() == Some("off"))
                 .into_iter()
                 .for_each(Directive::mark);
         }
-        if let Some(basic) =
-            scope.last_directive_named("auth_basic").filter(|basic| basic.argument(0) != "off")
-        {
+        let basic = scope.last_directive_named("auth_basic");
+        let realm = basic.and_then(|basic| scope.expand_variables(basic.argument(0)));
+        if let Some(basic) = basic.filter(|_| realm.as_deref() != Some("off")) {
+            let Some(realm) = realm else {
+                return fail_closed(
+                    basic,
+                    "a variable may turn it off; write a route with `basic_auth` for the protected requests",
+                );
+            };
             let Some(file) = scope.last_directive_named("auth_basic_user_file") else {
                 return fail_closed(basic, "it has no file");
             };
             let auth = BasicAuthSpec {
                 users_file: Some(Credential::Text(file.argument(0).into())),
-                ..basic_auth_for_realm(basic.argument(0))
+                ..basic_auth_for_realm(&realm)
             };
             policies.push(Policy::new("login", PolicySpec { basic_auth: Some(auth), ..Default::default() }));
             basic.mark();

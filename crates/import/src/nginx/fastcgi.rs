@@ -24,13 +24,14 @@ use crate::{
 };
 
 /// The parameters that gogate sends itself, each with the values in nginx that mean the same.
-const BUILT_IN_PARAMS: [(&str, &str); 24] = [
+const BUILT_IN_PARAMS: [(&str, &str); 25] = [
     ("CONTENT_LENGTH", "$content_length"),
     ("CONTENT_TYPE", "$content_type"),
     ("DOCUMENT_ROOT", "$document_root $realpath_root"),
     ("DOCUMENT_URI", "$document_uri $uri"),
     ("GATEWAY_INTERFACE", "CGI/1.1"),
     ("HTTPS", "$https"),
+    ("REMOTE_USER", "$remote_user"),
     ("HTTP_AUTHORIZATION", "$http_authorization"),
     ("HTTP_HOST", "$host $http_host $host$is_request_port$request_port"),
     ("HTTP_X_FORWARDED_FOR", "$proxy_add_x_forwarded_for"),

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 
 use super::{
     NginxTranslator,
-    conditions::{self, location_path, regex_to_path, translate_comparison},
+    conditions::{self, location_path, regex_to_path},
     content::apply_request_body_setting,
     directives::{ACCESS_RULES, NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
     fastcgi::is_script_rule,
     file_tests::simplify_try_files,
     internal_redirects::{make_internal, redirect_to_error_script},
     look_around::{LOOK_AROUND_HINT, location_condition},
-    request_uri,
+    maps, request_uri,
     rewrite_targets::parse_location_target,
     rewrites::{NextPhase, REDIRECT_HINT, pending_rewrite, translate_redirect_with_captures},
     scope::Scope,
@@ -277,16 +277,7 @@ impl<'a> NginxTranslator<'a> {
             then(nginx, &scope)
         };
         let mut cases = with(self, map.children_named("default").next().map_or("", |line| line.argument(0)));
-        // Literal keys take precedence over regular expressions.
-        let lines =
-            map.children().iter().filter(|line| !list_contains("default hostnames volatile", &line.name));
-        let (expressions, texts): (Vec<_>, Vec<_>) = lines.partition(|line| line.name.starts_with('~'));
-        for line in expressions.into_iter().rev().chain(texts) {
-            let sign = ["~*", "~"].into_iter().find(|sign| line.name.starts_with(sign)).unwrap_or("=");
-            let key = line.name.trim_start_matches(if sign == "=" { "\\" } else { sign });
-            let condition =
-                translate_comparison(scope, map.argument(0), sign, key).filter(|_| line.name != "include");
-            let condition = condition.unwrap_or_else(|| Condition::Unknown(map.note("")));
+        for (line, condition) in maps::conditions_by_precedence(&mut self.output, scope, map) {
             cases = branch_on_condition(&condition, with(self, line.argument(0)), cases);
         }
         Some(cases)

@@ -19,6 +19,7 @@ mod idioms;
 mod internal_redirects;
 mod locations;
 mod look_around;
+mod maps;
 mod regex_groups;
 mod request_uri;
 mod rewrite_targets;

@@ -1,4 +1,4 @@
-//! Translates an `if` that tests `$request_uri`. That variable includes the query, whereas a route tests only the path.
+//! Translates an `if` or a `map` that tests `$request_uri`. That variable includes the query, whereas a route tests only the path.
 
 use super::conditions::{regex_to_path, test_words};
 use crate::{
@@ -14,14 +14,49 @@ const PATH_ONLY_HINT: &str = "gogate tests only the path, although $request_uri 
 const DROPPED_HINT: &str =
     "this redirect is left out, because gogate would also apply it to requests with a query";
 
+/// What happens to the requests that pass a test.
+#[derive(Clone, Copy)]
+struct Effect {
+    only_redirects: bool,
+    may_restrict: bool,
+}
+
 /// Returns `None` if the `if` tests something else, or is unsupported.
 pub(super) fn translate_test(output: &mut Translation, test: &Directive) -> Option<Condition> {
     let [variable, operator, value] = &test_words(test)[..] else { return None };
-    let (is_negated, operator) = (operator.starts_with('!'), operator.trim_start_matches('!'));
     let only_redirects =
         matches!(test.children(), [only] if only.name == "return" && only.argument(0).starts_with('3'));
+    let may_restrict = !only_redirects
+        && test.children().iter().any(|one| !matches!(one.name.as_str(), "add_header" | "expires"));
+    let effect = Effect { only_redirects, may_restrict };
+    (variable == "$request_uri").then(|| translate(output, test, (operator, value), effect))?
+}
+
+/// Translates a key of a `map` whose value may deny the request.
+pub(super) fn translate_restriction(
+    output: &mut Translation,
+    line: &Directive,
+    operator: &str,
+    key: &str,
+) -> Option<Condition> {
+    translate(output, line, (operator, key), Effect { only_redirects: false, may_restrict: true })
+}
+
+/// Returns the condition of a redirect that must not apply to requests with a query.
+pub(super) fn drop_redirect(output: &mut Translation, source: &Directive) -> Condition {
+    output.add_note(source.note(DROPPED_HINT));
+    Condition::constant(false)
+}
+
+fn translate(
+    output: &mut Translation,
+    test: &Directive,
+    (operator, value): (&str, &str),
+    Effect { only_redirects, may_restrict }: Effect,
+) -> Option<Condition> {
+    let (is_negated, operator) = (operator.starts_with('!'), operator.trim_start_matches('!'));
     let path = match operator {
-        _ if variable != "$request_uri" || value.contains(['?', '=', '&']) => return None,
+        _ if value.contains(['?', '=', '&']) => return None,
         "=" if !value.contains('$') => Path::Exact(percent_encode_path(value)),
         "~" | "~*"
             if value.starts_with("^/")
@@ -44,11 +79,8 @@ pub(super) fn translate_test(output: &mut Translation, test: &Directive) -> Opti
     let searches_query =
         gains_by_query && (value.contains(".*") || value.contains(".+")) && !value.contains("\\.");
     let (matches, unknown) = (Condition::path(path), Condition::Unknown(test.note(PATH_ONLY_HINT)));
-    let may_restrict = !only_redirects
-        && test.children().iter().any(|one| !matches!(one.name.as_str(), "add_header" | "expires"));
     if only_redirects && loses_by_query && !is_negated && value.contains(".php") {
-        output.add_note(test.note(DROPPED_HINT));
-        return Some(Condition::constant(false));
+        return Some(drop_redirect(output, test));
     }
     if loses_by_query || gains_by_query {
         output.add_note(test.note(PATH_ONLY_HINT));

@@ -151,7 +151,11 @@ fn apply_defaults(container: &ComposeService, default_rule: Option<&str>, own: &
         let known = own.get("http.services").and_then(|services| services.child(name));
         let known = |key| known?.get("loadBalancer.server")?.text_at(key);
         let port = known("port").or(container.port.as_deref()).unwrap_or("80");
-        let usual = format!("{}://{}:{port}", known("scheme").unwrap_or("http"), container.host);
+        let usual = format!(
+            "{}://{}:{port}",
+            known("scheme").unwrap_or("http"),
+            container.network_owner.as_ref().unwrap_or(&container.host)
+        );
         let mut server = Tree::empty(&container.position);
         server.insert(&["url"], text(known("url").unwrap_or(&usual)));
         let servers = Tree { list: vec![server], ..Tree::empty(&container.position) };

@@ -17,6 +17,8 @@ pub(super) type Label = (String, String, String);
 pub(super) struct ComposeService {
     /// The name of the service, under which other containers reach its container.
     pub(super) host: String,
+    /// The service or container whose network this service uses, so that only that name resolves.
+    pub(super) network_owner: Option<String>,
     pub(super) position: String,
     pub(super) container_name: Option<String>,
     /// The lowest port that the container exposes.
@@ -57,6 +59,7 @@ impl ComposeService {
         self.environment_notes.extend(later.environment_notes);
         self.port = self.port.take().into_iter().chain(later.port).min_by_key(|port| port_order(port));
         self.container_name = later.container_name.or(self.container_name.take());
+        self.network_owner = later.network_owner.or(self.network_owner.take());
         self.flags = later.flags.or(self.flags.take());
         self.image = later.image.or(self.image.take());
         self.indirect_key = later.indirect_key.or(self.indirect_key);
@@ -76,6 +79,9 @@ pub(super) fn add_services(
         let labels = [entry.get("labels"), entry.get("deploy.labels")].into_iter().flatten();
         let mut service = ComposeService {
             host: name.clone(),
+            network_owner: entry
+                .text_at("network_mode")
+                .and_then(|mode| Some(mode.split_once(':')?.1.to_owned())),
             position: entry.position.clone(),
             container_name: None,
             port: lowest_port(entry),

@@ -104,3 +104,10 @@ fn a_wildcard_in_a_header_value_becomes_a_regular_expression() {
     let text = ":80 {\n@bots header User-Agent Bot*\nrespond @bots 403\nreverse_proxy app:3000\n}";
     assert_translation(Format::Caddy, text, &["Bot.*", "!by hand"]);
 }
+
+#[test]
+fn a_response_header_replaces_that_of_a_service_only_if_it_is_deferred() {
+    for (directive, expected) in [("header X-Mode strict", "add: {"), ("header >X-Mode strict", "set: {")] {
+        assert_translation(Format::Caddy, &caddy_config(directive), &[expected]);
+    }
+}

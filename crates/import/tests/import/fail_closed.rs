@@ -209,3 +209,28 @@ fn inherited_or_missing_access_settings_fail_closed() {
         "routers: { r: { rule: 'Host(`a`)', entryPoints: [web], service: s, tls: { options: o } } }";
     assert_translation(Format::Traefik, &traefik_config(routers), &["may have `clientAuth`", "!service: s"]);
 }
+
+#[test]
+fn a_denial_by_a_map_keeps_its_wildcards_and_ignores_case() {
+    for (map, expected) in [
+        ("$host $bad { hostnames; .b.test 1; }", "*.b.test"),
+        ("$host $bad { hostnames; www.b.* 1; }", "status: 503"),
+        ("$uri $bad { /Admin 1; }", "(?i"),
+        ("$http_user_agent $bad { badbot 1; }", "(?i"),
+        ("$request_uri $bad { ~^/api/.*debug 1; }", "status: 503"),
+    ] {
+        let config = format!("map {map} {}", nginx_config("if ($bad) { return 403; }"));
+        assert_translation(Format::Nginx, &config, &[expected]);
+    }
+}
+
+#[test]
+fn a_realm_in_a_variable_is_not_taken_literally() {
+    let login = "auth_basic $realm; auth_basic_user_file /users;";
+    assert_translation(
+        Format::Nginx,
+        &nginx_config(&format!("set $realm off; {login}")),
+        &["!basic_auth:", "service:"],
+    );
+    assert_translation(Format::Nginx, &nginx_config(login), &["status: 503"]);
+}

@@ -529,3 +529,9 @@ fn excluded_paths_follow_a_rewrite_and_ignore_case_in_caddy() {
     let text = site("@odd path_regexp a.*b|c\nhandle @odd {\nrespond /secret* 403\n}");
     assert_routes(Format::Caddy, &text, &[("/secret/c", "403"), ("/SECRET/c", "403")]);
 }
+
+#[test]
+fn an_index_script_behind_an_http_service_causes_a_note() {
+    let config = r"server { listen 80; root /srv; index index.php index.html; location / {} location ~ \.php$ { proxy_pass http://10.0.0.1:81; } }";
+    assert_translation(Format::Nginx, config, &["do not reach the service that runs their index script"]);
+}

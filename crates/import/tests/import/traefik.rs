@@ -251,3 +251,11 @@ fn an_override_file_that_compose_reads_by_default_is_named_unless_it_was_passed(
         assert_eq!(document.contains("also reads this file"), is_named, "{document}");
     }
 }
+
+#[test]
+fn a_container_in_the_network_of_another_has_the_address_of_that_container() {
+    let compose = "services:
+  vpn: { image: vpn }
+  app: { network_mode: 'service:vpn', labels: ['traefik.http.routers.r.rule=Host(`a.b`)', traefik.http.services.s.loadbalancer.server.port=81] }";
+    assert_translation(Format::Compose, compose, &["vpn:81", "!app:81"]);
+}
