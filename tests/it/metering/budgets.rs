@@ -300,3 +300,20 @@ fn small_budget_is_fully_usable_from_any_node() {
         _ => Err("it admits".into()),
     });
 }
+
+#[test]
+fn a_shared_limit_counts_a_request_once_and_only_if_the_limit_of_its_user_admits_it() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(
+        0,
+        "listeners: { web: { address: '127.0.0.1:8080' } }
+budgets: { all: { rate: 4, per: 1h, scope: node }, each: { rate: 2, per: 1h, scope: node, key: 'header:X-User' } }
+policies: { all: { rate_limit: { budget: all } }, again: { rate_limit: { budget: all } }, each: { rate_limit: { budget: each } } }
+routes: [{ name: hello, respond: { status: 200 }, policies: [all, again, each] }]",
+    );
+    let status = |user| call(cluster.web(0), "GET", "/", &[("X-User", user)], "").unwrap().status;
+    assert_eq!(
+        ["a", "a", "a", "a", "a", "b", "b", "c"].map(status),
+        [200, 200, 429, 429, 429, 200, 200, 429]
+    );
+}

@@ -118,7 +118,7 @@ impl ClusterBudget {
         let peak = slots.peak.swap(now, Ordering::Relaxed) + slots.rejected.swap(0, Ordering::Relaxed);
         // Compute the portion of the concurrency limit that is distributed by demand. It excludes the one
         // request that each node is always allowed.
-        let shared = self.limiter.burst_ns.saturating_sub(u64::from(places)).max(1);
+        let shared = self.limiter.burst_ns.saturating_sub(self.limiter.nodes_with_one_request(places)).max(1);
         let part = |requests: u64| {
             let part = u128::from(requests.saturating_sub(1)) * u128::from(FULL_BUDGET_SHARE);
             u32::try_from(part.div_ceil(u128::from(shared))).unwrap_or(u32::MAX)

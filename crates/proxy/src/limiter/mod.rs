@@ -41,6 +41,10 @@ const BUCKET_OVERDRAFT_FACTOR_MAX: u64 = 64;
 /// The starting value of the token bucket's credit counter, large enough that subtracting a burst cannot
 /// underflow.
 const CREDIT_COUNTER_START: u64 = 1 << 62;
+/// Leases change the size of a bucket only if it fills within this time, which is the duration of a lease.
+const MOVABLE_BUCKET_FILL_NS_MAX: u64 = 3_000_000_000;
+/// The number of nodes until the control plane has set it. It makes each node's share as small as possible.
+const UNKNOWN_NODE_COUNT: u32 = u32::MAX;
 /// The fixed-point value that represents 100 % of a cluster-wide limit.
 const FULL_BUDGET_SHARE: u32 = 1 << 24;
 
@@ -199,7 +203,7 @@ impl Limiter {
             is_unspent: AtomicBool::new(false),
             spent,
             owner: OnceLock::new(),
-            nodes: AtomicU32::new(u32::MAX),
+            nodes: AtomicU32::new(UNKNOWN_NODE_COUNT),
             spent_without_owner: AtomicU64::new(CREDIT_COUNTER_START),
             admitted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -237,6 +241,16 @@ impl Limiter {
         let counter = if decision.allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);
         decision
+    }
+
+    /// Returns the token of a request that a later limit has refused. Only a limiter with a single local bucket does so.
+    #[cold]
+    pub(crate) fn refund(&self) {
+        if let LimiterUsage::One(spent) = &self.spent
+            && !self.budget.is_small()
+        {
+            update_atomically(spent, |spent| (Some(spent.saturating_sub(self.interval_ns)), ()));
+        }
     }
 
     fn whole_bucket_at(&self, now_ns: u64) -> TokenBucketSnapshot {
@@ -294,7 +308,14 @@ impl Limiter {
     }
 
     fn admits_without_owner(&self, at: Instant) -> bool {
-        let Some(refill) = self.equal_share() else { return self.budget.on_partition == OnPartition::Allow };
+        // A process that hands over to its successor has left the cluster, but is not partitioned.
+        let is_handing_over = self.owner.get().is_some_and(|(_, owner)| owner.is_closed())
+            && self.schedule.as_ref().is_some_and(|own| self.nanos_since_epoch(at) <= own.load().until_ns);
+        let refill = match self.budget.on_partition {
+            OnPartition::Allow => return true,
+            OnPartition::Floor | OnPartition::Deny if !is_handing_over => return false,
+            _ => self.share_of_each_node(),
+        };
         let total = CREDIT_COUNTER_START + scale_by_share(self.nanos_since_epoch(at), refill.part);
         update_atomically(&self.spent_without_owner, |spent| {
             self.check_token_bucket(spent, TokenBucketSnapshot { total, refill })
@@ -304,11 +325,15 @@ impl Limiter {
 
     /// Returns the rate and the burst of a node without a lease, if the limit has `on_partition: share`.
     fn equal_share(&self) -> Option<RefillRate> {
+        (self.budget.on_partition == OnPartition::Share).then(|| self.share_of_each_node())
+    }
+
+    fn share_of_each_node(&self) -> RefillRate {
         let nodes = self.nodes.load(Ordering::Relaxed).max(1);
-        (self.budget.on_partition == OnPartition::Share).then(|| RefillRate {
+        RefillRate {
             part: (FULL_BUDGET_SHARE / nodes).max(1),
             burst: (self.burst_ns / u64::from(nodes)).max(self.interval_ns),
-        })
+        }
     }
 
     /// Returns the time between two requests at the configured rate limit.
@@ -461,25 +486,45 @@ impl Limiter {
             // would allow an extra burst.
             spent.fetch_max(credit.total - credit.refill.burst.min(credit.total), Ordering::AcqRel);
         }
+        let floor = self
+            .equal_share()
+            .unwrap_or(RefillRate { part: share.floor, burst: self.burst_for_share(0, share.places) });
+        let lease = RefillRate { part: leased, burst: self.burst_for_share(share.part, share.places) };
+        let fixed_burst = self.fixed_burst().filter(|_| !is_alone && (before.was_leased || is_leased));
+        let [lease, floor] =
+            [lease, floor].map(|refill| RefillRate { burst: fixed_burst.unwrap_or(refill.burst), ..refill });
         schedule.store(Arc::new(RefillSchedule {
             from_ns: now_ns,
             credit: credit.total,
-            lease: RefillRate { part: leased, burst: self.burst_for_share(share.part, share.places) },
+            lease,
             until_ns,
-            floor: self
-                .equal_share()
-                .unwrap_or(RefillRate { part: share.floor, burst: self.burst_for_share(0, share.places) }),
+            floor,
             was_leased: before.was_leased || is_leased,
         }));
     }
 
-    /// Returns the size of this node's token bucket. Each of `places` nodes gets one request of the
+    /// Returns the size of a bucket that leases do not change, because it takes long to fill. A bucket that shrinks loses its
+    /// credit, and the node that receives the share would take too long to gain that credit again.
+    fn fixed_burst(&self) -> Option<u64> {
+        let is_slow = self.budget.in_flight.is_none() && self.burst_ns > MOVABLE_BUCKET_FILL_NS_MAX;
+        (is_slow && self.nodes.load(Ordering::Relaxed) != UNKNOWN_NODE_COUNT)
+            .then(|| self.share_of_each_node().burst)
+    }
+
+    /// Returns the number of nodes that each get one request of the burst, whatever their share.
+    fn nodes_with_one_request(&self, places: u32) -> u64 {
+        places.min(self.nodes.load(Ordering::Relaxed).max(2)).into()
+    }
+
+    /// Returns the size of this node's token bucket. Each node gets one request of the
     /// cluster-wide burst, and this node also gets the fraction `part` of the rest.
     fn burst_for_share(&self, part: u32, places: u32) -> u64 {
         if places == 1 {
             return self.burst_ns;
         }
-        let shared = self.burst_ns.saturating_sub(self.interval_ns.saturating_mul(u64::from(places)));
+        let shared = self
+            .burst_ns
+            .saturating_sub(self.interval_ns.saturating_mul(self.nodes_with_one_request(places)));
         self.interval_ns + scale_by_share(shared, part)
     }
 }

@@ -108,6 +108,18 @@ fn a_node_admits_the_leased_rate_and_the_floor_after_expiry() {
 }
 
 #[test]
+fn a_node_keeps_its_part_of_a_slow_burst_while_its_share_moves_to_another_node() {
+    let limiter = cluster_limiter(100, 3000);
+    limiter.nodes.store(3, SeqCst);
+    limiter.is_unspent.store(true, SeqCst);
+    for (part, ms) in [(FULL_BUDGET_SHARE / 3, 0), (1, 200), (FULL_BUDGET_SHARE / 3, 400)] {
+        let now = instant_after_ms(&limiter, ms);
+        limiter.set_node_share(BudgetShare { part, until: Some(now + 3 * SECOND), floor: 0, places: 4 }, now);
+    }
+    assert_eq!(count_admitted(&limiter, 3000, 400), 1000);
+}
+
+#[test]
 fn a_larger_lease_does_not_refill_the_burst() {
     let limiter = cluster_limiter(1000, 100);
     let share = |part, ms| {

@@ -4,7 +4,7 @@
 //! rejects all requests if one of its policies cannot run on this node.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::{Arc, Weak, atomic::AtomicUsize},
 };
 
@@ -102,6 +102,12 @@ impl<'a> Compiler<'a> {
                 None => is_unavailable = true,
             }
         }
+        // A request counts once for a budget, even if both the listener and the route refer to that budget.
+        let mut budgets = HashSet::new();
+        kinds.retain(|(_, kind)| match kind {
+            PolicyKind::RateLimit(budget) | PolicyKind::InFlightOf(budget) => budgets.insert(budget),
+            _ => true,
+        });
         let policies = RoutePolicies::default();
         let mut builder = RouteBuilder {
             compiler: self,

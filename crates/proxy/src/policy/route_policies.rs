@@ -9,7 +9,7 @@ use gogate_http::{
     head::{cache_control::forbid_caching, origin, path::PathInterpretations},
     worker::{error::ProxyError, metrics::WorkerMetrics},
 };
-use http::{HeaderMap, HeaderName, HeaderValue, Response, Uri, header, request::Parts, response};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri, header, request::Parts, response};
 
 use crate::{
     auth::{
@@ -380,11 +380,25 @@ impl ResponsePolicies {
     }
 
     pub(crate) fn run_before_auth(&mut self, request: &mut PolicyInput<'_>) -> StepResult {
-        self.state.run(&self.policies.before_auth, request)
+        self.state
+            .run(&self.policies.before_auth, request)
+            .inspect_err(|error| self.refund_shared_limits(error))
     }
 
     pub(crate) fn run_after_auth(&mut self, request: &mut PolicyInput<'_>) -> StepResult {
-        self.state.run(&self.policies.after_auth, request)
+        self.state
+            .run(&self.policies.after_auth, request)
+            .inspect_err(|error| self.refund_shared_limits(error))
+    }
+
+    /// Refunds a request that a later limit has refused. Otherwise one client beyond its own limit could use up the limit of all.
+    #[cold]
+    fn refund_shared_limits(&self, error: &ProxyError) {
+        if error.report_info().status != StatusCode::TOO_MANY_REQUESTS {
+            return;
+        }
+        let charged = self.state.decisions.iter().filter(|(_, decision)| decision.allowed);
+        charged.for_each(|(index, _)| self.policies.rate_limits[*index].limiter.refund());
     }
 
     /// Replaces a built-in HTML error page if the route has its own page for the status.
