@@ -90,6 +90,8 @@ pub use records::{
     EXTERNAL_CONTENTS, ExternalContents, RECORDS_SINCE, RELEASES_SINCE, Record, RecordRefusal, RecordWrite,
     Records, SITE_CONTENTS_TOPIC, Table,
 };
+#[doc(hidden)]
+pub use registry::STATIC_CHECK_TTL_MS;
 pub use registry::{EXPIRY_GRACE_MS, InstanceHealth, Registry, SPREAD_MIN, SPREAD_TICKS};
 #[doc(hidden)]
 pub use revisions::{PartRevision, REVISIONS_SINCE, VersionDescription, VersionNote, VersionSource};

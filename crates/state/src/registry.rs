@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize, Serializer};
 
 pub(crate) use self::address_reuse::RegistrationCounts;
 use self::addresses::AddressIndex;
-pub use self::checks::InstanceHealth;
 pub(super) use self::checks::{CheckEffect, PlannedRegistration};
+pub use self::{address_reuse::STATIC_CHECK_TTL_MS, checks::InstanceHealth};
 use super::{
     check::{Checks, checks_bytes},
     command::{Heartbeat, Refusal, Registrar, Registration},

@@ -523,3 +523,31 @@ fn a_node_is_listed_with_its_services_checks_and_tagged_addresses() {
     assert_eq!(client.read("catalog/node/n1")["Services"], json!({}));
     assert_eq!((client.read("catalog/node/none"), client.read("health/node/none")), (Value::Null, json!([])));
 }
+
+#[test]
+fn the_calls_of_a_machine_whose_instance_is_gone_do_not_affect_its_namesake() {
+    // A caller on loopback counts as the machine of its node, so the second node needs another address.
+    let mut cluster = TestCluster::start(1);
+    let joining = cluster.prepare_joining_node("voter");
+    let peer = cluster.peer(joining).replace("127.0.0.1", "127.0.0.2");
+    let settings = std::fs::read_to_string(cluster.file(joining)).unwrap();
+    std::fs::write(cluster.file(joining), settings.replace(cluster.peer(joining), &peer)).unwrap();
+    cluster.start_node(joining);
+    eventually(TIMEOUT, "the node is added", || match cluster.cli(Some(0), &["cluster", "add", &peer]) {
+        (Some(0), ..) => Ok(()),
+        (_, _, error) => Err(error),
+    });
+    let [first, second] = [0, joining].map(|node| Client(cluster.admin(node), &[]));
+    first.register("web", "192.0.2.1:80".parse().unwrap(), &json!({ "TTL": "1h", "Status": "passing" }));
+    second.register("web", "192.0.2.2:80".parse().unwrap(), &json!({ "TTL": "1h" }));
+    second.put("service/deregister/web", "");
+    for path in [
+        "check/fail/service:web",
+        "service/maintenance/web?enable=true",
+        "check/deregister/service:web",
+        "service/deregister/web",
+    ] {
+        assert_eq!(second.call("PUT", &format!("/v1/agent/{path}"), "").status, 404, "{path}");
+    }
+    first.await_check_statuses(&["passing"]);
+}

@@ -110,6 +110,11 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
     let cluster = start_cluster(&[&engine], "policies: { office: { ip_allow: [192.0.2.0/24] } }");
     engine.run(container("api", api.address, "gogate.host=shop.test\ngogate.path=/api"));
     engine.run(container("office", api.address, "gogate.host=office.test\ngogate.policies=office"));
+    engine.run(container(
+        "mixed",
+        api.address,
+        "traefik.http.routers.mixed.rule=Host(`mixed.test`)\ngogate.policies=office",
+    ));
     let labels = "traefik.http.routers.a.rule=HostRegexp(`{name:.+}.admin.test`)\ntraefik.http.routers.a.middlewares=auth@docker";
     engine.run(container("admin", api.address, labels));
     let labels = "traefik.http.routers.two.rule=Host(`two.test`)\n\
@@ -123,6 +128,7 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
         ("shop.test/apix", "shop"),
         ("my-blog/", "shop"),
         ("office.test/", "403"),
+        ("mixed.test/", "403"),
         ("x.admin.test/", "401"),
         ("two.test/", "404"),
         ("hidden.test/", "404"),

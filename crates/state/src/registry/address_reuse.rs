@@ -11,6 +11,13 @@ use crate::{command::Registration, held::HoldReason, types::Instance};
 /// The first storage format version in which an instance can take its address back by registering again.
 const ADDRESS_RECLAIM_SINCE: u8 = 7;
 
+/// The first storage format version in which an instance with a static check keeps its address.
+const STATIC_CHECKS_SPARED_SINCE: u8 = 9;
+
+/// The TTL of a check whose status only a new registration changes, as in Consul's `catalog/register`.
+#[doc(hidden)]
+pub const STATIC_CHECK_TTL_MS: u64 = 100 * 365 * 24 * 3_600_000;
+
 /// Maximum number of consecutive registrations without a heartbeat that can take an address back. Without a limit, two
 /// services that share an address and register periodically instead of sending heartbeats would exclude each other forever.
 const RECLAIMS_MAX: u8 = 3;
@@ -22,6 +29,7 @@ pub(crate) type RegistrationCounts = Vec<(Arc<str>, u8)>;
 #[derive(Clone, Copy)]
 pub(crate) struct AddressClaim {
     excludes_others: bool,
+    spares_static_checks: bool,
     registrations_since_heartbeat: u8,
 }
 
@@ -36,12 +44,17 @@ impl Registry {
         if format < ADDRESS_RECLAIM_SINCE {
             // Storage formats before 6 have no exclusions.
             let excludes_others = format >= 6 && previous.is_none();
-            return AddressClaim { excludes_others, registrations_since_heartbeat: 0 };
+            return AddressClaim {
+                excludes_others,
+                spares_static_checks: false,
+                registrations_since_heartbeat: 0,
+            };
         }
         let count = previous.map_or(0, |entry| entry.registrations_since_heartbeat);
         let had_lost_address = self.lapsed.contains_key(id) || self.held.has(id, HoldReason::AddressTaken);
         AddressClaim {
             excludes_others: previous.is_none() || (had_lost_address && count < RECLAIMS_MAX),
+            spares_static_checks: format >= STATIC_CHECKS_SPARED_SINCE,
             registrations_since_heartbeat: if *ttl_ms > 0 { count.saturating_add(1) } else { 0 },
         }
     }
@@ -50,7 +63,8 @@ impl Registry {
     /// load balancing.
     ///
     /// An instance without a TTL sends no heartbeats. It is excluded only if its health probes have failed,
-    /// because the new service would make those probes pass again. It then has to register again.
+    /// because the new service would make those probes pass again. It then has to register again. An instance with a static
+    /// check is never excluded, because nothing could show that it still runs.
     pub(crate) fn apply_address_claim(
         &mut self,
         claim: AddressClaim,
@@ -64,6 +78,7 @@ impl Registry {
         let can_be_held = |id: &&Arc<str>| {
             self.instances
                 .get(*id)
+                .filter(|other| !(claim.spares_static_checks && other.instance.ttl_ms == STATIC_CHECK_TTL_MS))
                 .is_some_and(|other| other.deadline_ms.is_some() || other.has_failed_check(now_ms))
         };
         // Sort the instances by id, because nodes of all releases must emit these changes in the same order.
@@ -185,6 +200,25 @@ mod tests {
         assert_eq!(apply(&mut state, Command::Tick { elapsed_ms: 2000, heartbeats: Vec::new() }), [""; 0]);
         assert_eq!(register(&mut state, "time"), ["time"]);
         assert_eq!(apply(&mut state, register_with_check), ["hello"]);
+    }
+
+    #[test]
+    fn services_with_static_checks_share_an_address() {
+        let register_statically = |service: &str| {
+            let (name, notes, kind) = (String::new(), String::new(), CheckKind::Ttl(STATIC_CHECK_TTL_MS));
+            let definition =
+                CheckDefinition { id: service.into(), name, notes, kind, deregister_after_ms: None };
+            let checks = vec![NewCheck { definition: definition.into(), status: Some(CheckStatus::Passing) }];
+            Command::Check(CheckChange::Register {
+                registration: registration(service),
+                registrar: None,
+                checks,
+                keeps_others: false,
+            })
+        };
+        let mut state = new_state(FORMAT);
+        apply(&mut state, register_statically("hello"));
+        assert_eq!(apply(&mut state, register_statically("time")), ["hello", "time"]);
     }
 
     #[test]

@@ -145,6 +145,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     let agent = write.agent();
     let mut owners: Vec<_> =
         write.context.cluster.read(|state| state.registry().resolve_check(&check, &agent).collect());
+    owners.retain(|(listed, _)| !write.is_foreign_namesake(listed, &agent));
     let best = owners.iter().map(|(listed, _)| listed.ownership(&agent)).max();
     owners.retain(|(listed, _)| Some(listed.ownership(&agent)) == best);
     let (instance, check) = match &*owners {
@@ -311,6 +312,9 @@ impl<'a> WriteRequest<'a> {
         let agent = self.agent();
         let found = self.context.cluster.read(|state| state.registry().resolve_instance(id, &agent));
         if let Some(found) = &found {
+            if self.is_foreign_namesake(found, &agent) {
+                return Err(Refusal::UnknownInstance { id: id.into() }.into());
+            }
             self.caller.check_may_change_service(&found.instance.name)?;
         }
         Ok(found)
@@ -324,6 +328,18 @@ impl<'a> WriteRequest<'a> {
             None if self.caller.is_limited() => Err(Refusal::UnknownInstance { id: id.into() }.into()),
             None => Ok(id),
         }
+    }
+
+    /// Returns whether an instance belongs to a machine at another node, although the caller's machine has registered the same id. The
+    /// caller then means its own instance, which was removed.
+    fn is_foreign_namesake(&self, listed: &InstanceHealth, agent: &Agent) -> bool {
+        let Agent::Client { host, .. } = agent else { return false };
+        listed.ownership(agent) == Ownership::Foreign
+            && self
+                .context
+                .views
+                .consul_registrants
+                .has_registered(host, listed.plain_id(&listed.instance.id))
     }
 
     /// Fails if the caller's machine has registered the id of the stored instance `id`, but that instance is another machine's.
@@ -430,6 +446,7 @@ impl<'a> WriteRequest<'a> {
                 .resolve_check(check, agent)
                 .filter(|(listed, check)| {
                     listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some())
+                        && !self.is_foreign_namesake(listed, agent)
                 })
                 .max_by_key(|(listed, _)| (listed.ownership(agent), listed.instance.epoch))
                 .or_else(implied)

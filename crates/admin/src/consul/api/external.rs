@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use gogate_cluster::state::{
     Agent, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, InstanceHealth, NewCheck,
+    STATIC_CHECK_TTL_MS,
 };
 
 use super::{
@@ -19,9 +20,6 @@ use crate::{
     response::{Response, json},
     work::acquire_full_scan_permit,
 };
-
-/// A TTL of a century, with which a check keeps its registered status.
-const STATIC_CHECK_TTL_MS: u64 = 100 * 365 * 24 * 3_600_000;
 
 /// `PUT /v1/catalog/register`
 pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {

@@ -457,8 +457,10 @@ impl LabelParser {
         if let Some(own_port) = self.shorthand.get("port") {
             ports.insert(names::http_service_name(own), parse_port(own_port));
         }
+        let mut mixed_style_notices = Vec::new();
         let has_route = ["host", "path", "policies"].iter().any(|key| self.shorthand.contains_key(*key));
         if has_route {
+            mixed_style_notices = protect_traefik_routers(&mut labels.routers, &self.shorthand);
             let service = if self.shorthand.contains_key("port") { own } else { "" };
             // Append `.short` if a Traefik router already has this name. The result is unique, because router
             // names in Traefik labels contain no dot.
@@ -486,6 +488,7 @@ impl LabelParser {
         if self.closes_http {
             ports.clear();
         }
+        mixed_style_notices.into_iter().for_each(|text| self.add_notice(text));
     }
 
     fn apply_stream_defaults(&mut self, own: &str) {
@@ -495,6 +498,32 @@ impl LabelParser {
         let udp = mem::take(&mut self.udp).apply_defaults(own, &mut labels.udp_routers);
         ports.extend(udp.iter().map(|(name, port)| (names::udp_service_name(name), *port)));
     }
+}
+
+/// Applies `gogate.policies` to the container's Traefik routers if no `gogate.host` or `gogate.path` gives these policies a route of
+/// their own. Otherwise returns a notice for each router whose protection differs from that route's.
+fn protect_traefik_routers(routers: &mut BTreeMap<String, Router>, shorthand: &Options) -> Vec<String> {
+    let policies = Router::from_gogate_labels(shorthand, "", "").middlewares;
+    if !["host", "path"].iter().any(|key| shorthand.contains_key(*key)) {
+        for router in routers.values_mut() {
+            router.middlewares.retain(|own| !policies.contains(own));
+            router.middlewares.splice(0..0, policies.iter().cloned());
+        }
+        return Vec::new();
+    }
+    let notice = |(name, router): (&String, &Router)| match (
+        policies.is_empty(),
+        router.middlewares.is_empty(),
+    ) {
+        (true, false) if router.rule.is_empty() => Some(format!(
+            "the middlewares of router `{name}` do not protect `gogate.host` or `gogate.path`; add `gogate.policies`"
+        )),
+        (false, true) => Some(format!(
+            "`gogate.policies` does not protect router `{name}`; add the policies to its middlewares"
+        )),
+        _ => None,
+    };
+    routers.iter().filter_map(notice).collect()
 }
 
 impl Labels {
