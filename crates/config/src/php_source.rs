@@ -73,7 +73,7 @@ pub(crate) fn find_exposed_sources(document: &Document) -> Vec<Problem> {
             return None;
         }
         let problem = format!(
-            "route `{}` has no `php`, so it responds with 404 for the scripts that {runner} runs; nodes before 0.6.0 return their source code",
+            "route `{}` has no `php`, so it treats the scripts that {runner} runs as missing files; nodes before 0.6.0 return their source code",
             route.name
         );
         let suggestion =

@@ -182,6 +182,16 @@ fn a_route_without_php_hides_the_source_of_the_scripts_that_others_run() {
 }
 
 #[test]
+fn the_source_is_hidden_if_the_fallback_service_knows_the_scripts_by_another_path() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &["index.php", "logo.txt"]);
+    let route = format!("files: {{ root: '{}', fallback_service: app }}", root.path().display());
+    let gateway = start_gateway("protocol: fastcgi, fastcgi: { script: /app/public/index.php }", &route);
+    assert_eq!(gateway.client().get("/logo.txt").text(), "logo.txt");
+    assert!(!gateway.client().get("/index.php").text().contains("made-up"));
+}
+
+#[test]
 fn fallback_service_receives_the_requests_that_no_file_answers() {
     let (root, service) = (tempfile::tempdir().unwrap(), Upstream::echo());
     write_files(root.path(), &["assets/app.js", ".env"]);

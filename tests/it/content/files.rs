@@ -89,6 +89,15 @@ fn route_list_shows_the_directory_of_a_files_route() {
 }
 
 #[test]
+fn text_in_another_encoding_is_not_declared_as_utf_8() {
+    let (cluster, web) = serve(&[("new.html", "Zoë")]);
+    fs::write(cluster.dir.path().join("www/old.html"), b"Zo\xeb!").unwrap();
+    for (path, expected) in [("/new.html", "text/html; charset=utf-8"), ("/old.html", "text/html")] {
+        assert_eq!(fetch(web, path, &[]).header("content-type"), Some(expected));
+    }
+}
+
+#[test]
 fn office_documents_have_their_media_types() {
     let (_cluster, web) = serve(&[("offer.docx", ""), ("prices.ods", "")]);
     for (path, media_type) in [

@@ -1,17 +1,37 @@
 //! Media types by file extension. The table is built in, so that all nodes agree regardless of their system.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fs::File, os::unix::fs::FileExt};
 
 use http::HeaderValue;
+
+const CHECKED_BYTES: usize = 32 << 10;
 
 pub(super) const HTML: &str = "text/html; charset=utf-8";
 
 /// Returns the media type of a file. `configured` has the route's own types by extension.
-pub(super) fn for_path(path: &[u8], configured: &BTreeMap<String, String>) -> HeaderValue {
+/// `may_be_utf_8` is called only for text. Text in another encoding gets no charset, so that the file's own declaration applies.
+pub(super) fn for_path(
+    path: &[u8],
+    configured: &BTreeMap<String, String>,
+    may_be_utf_8: impl FnOnce() -> bool,
+) -> HeaderValue {
     let extension =
         memchr::memrchr(b'.', path).map(|dot| path[dot + 1..].to_ascii_lowercase()).unwrap_or_default();
     let own = str::from_utf8(&extension).ok().and_then(|extension| configured.get(extension)?.parse().ok());
-    own.unwrap_or_else(|| HeaderValue::from_static(built_in(&extension)))
+    own.unwrap_or_else(|| {
+        let declared = built_in(&extension);
+        HeaderValue::from_static(
+            declared.strip_suffix("; charset=utf-8").filter(|_| !may_be_utf_8()).unwrap_or(declared),
+        )
+    })
+}
+
+/// Returns whether the start of a file is valid UTF-8. This blocks.
+pub(super) fn starts_with_utf_8(file: &File) -> bool {
+    let mut start = vec![0; CHECKED_BYTES];
+    let length = file.read_at(&mut start, 0).unwrap_or(0);
+    // The last character may continue after the checked bytes.
+    str::from_utf8(&start[..length]).err().is_none_or(|error| error.error_len().is_none())
 }
 
 fn built_in(extension: &[u8]) -> &'static str {

@@ -226,8 +226,12 @@ impl FileRoute {
         file: TreeFile,
         loader: &Loader<'_>,
     ) -> io::Result<Resource> {
-        let (media_type, version) =
-            (media_type::for_path(path, &self.settings.media_types), file.other_version);
+        let (media_type, version) = (
+            media_type::for_path(path, &self.settings.media_types, || {
+                media_type::starts_with_utf_8(&file.file)
+            }),
+            file.other_version,
+        );
         let load = |file, coding| Representation::load(file, media_type.clone(), coding, loader);
         let modified = |file: &TreeFile| {
             file.file.metadata().and_then(|metadata| metadata.modified()).ok().filter(|_| file.hash.is_none())

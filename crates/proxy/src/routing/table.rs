@@ -16,8 +16,7 @@ use std::{
 
 use gogate_config::{
     document::{
-        DnsName, Document, Endpoint, FileSource, Files, Listener, Route, Service, Subset,
-        is_last_good_service,
+        DnsName, Document, Endpoint, FileSource, Listener, Route, Service, Subset, is_last_good_service,
     },
     incremental::DocumentChange,
 };
@@ -126,14 +125,23 @@ impl RoutingTable {
         }
     }
 
-    /// Returns the directories from which routes with `files.php` and services with `fastcgi.script` run scripts. The list is built
-    /// on first use, so that a change of a large document does not have to visit all routes.
+    /// Returns the directories from which scripts run. The list is built on first use, so that a change of a large document does not
+    /// have to visit all routes.
     pub(crate) fn script_directories(&self) -> &Arc<[PathBuf]> {
         self.script_directories.get_or_init(|| {
-            let of_routes = self.routing.routes.iter().filter_map(|route| match route.files()? {
-                Files { source: FileSource::Root(root), php: Some(_), .. } => Some(root.as_path()),
-                _ => None,
-            });
+            let is_fastcgi = |service: &str| {
+                let upstream =
+                    self.routing.services.get(service).and_then(|index| self.upstreams.get(*index));
+                upstream.is_some_and(|upstream| upstream.transport.fastcgi.is_some())
+            };
+            // The service may know these directories by other paths, for example in a container.
+            let of_routes = self.routing.routes.iter().filter_map(|route| route.files());
+            let of_routes = of_routes
+                .filter(|files| files.service().is_some_and(|service| is_fastcgi(service)))
+                .flat_map(|files| {
+                    let root = if let FileSource::Root(root) = &files.source { Some(root) } else { None };
+                    root.into_iter().chain(&files.link_targets).map(PathBuf::as_path)
+                });
             let of_services = self.upstreams.iter().filter_map(|upstream| {
                 Path::new(upstream.transport.fastcgi.as_ref()?.script.as_ref()?).parent()
             });
