@@ -3,6 +3,7 @@
 //! Prints every problem found, or a one-line summary if the file is valid.
 
 mod certificates;
+mod file_contents;
 
 use std::{
     io::{self, Write},
@@ -168,6 +169,7 @@ fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
             warnings.extend(truncation(text));
             warnings.extend(document_file::short_secret_file_warnings(&document));
             warnings.extend(unreadable_file_warnings(text));
+            warnings.extend(file_contents::warnings(text));
             if problems.is_empty() { Ok((summarize_document(&document), warnings)) } else { Err(problems) }
         }
         Kind::NodeFile => {
@@ -309,7 +311,7 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
             b"policies:
   login: { basic_auth: { users_file: /nowhere/users } }
   pages: { error_pages: { '503': { file: /nowhere/sorry.html } } }
-  keys: { api_key: { keys_file: Cargo.toml } }
+  present: { jwt: { algorithms: [HS256], secret_file: rustfmt.toml } }
 ",
             "f.yaml:2: warning: policies.login.basic_auth.users_file: /nowhere/users: No such file or directory (os error 2) (every node needs its own copy)\n\
              f.yaml:3: warning: policies.pages.error_pages.503.file: /nowhere/sorry.html: No such file or directory (os error 2) (every node needs its own copy)\n\

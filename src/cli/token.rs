@@ -1,6 +1,7 @@
 //! `gogate token`: creates, lists and revokes the admin API tokens in `admin.tokens_file`. Works offline.
 
 use std::{
+    fs::File,
     io::{ErrorKind, Write},
     os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
@@ -151,6 +152,7 @@ fn table(entries: &[Value]) -> Table {
 fn revoke(file: &Path, name: &str, output: Format) -> Result<(), CliError> {
     let failed =
         |problem: String| CliError::Failed(format!("{}: {problem}; nothing was changed", file.display()));
+    let _lock = lock_directory_of(file);
     let (text, credentials) = read_tokens(file)?;
     if credentials.iter().all(|credential| credential.name != name) {
         return Err(failed(format!("there is no token `{name}`: see `gogate token list`")));
@@ -163,6 +165,13 @@ fn revoke(file: &Path, name: &str, output: Format) -> Result<(), CliError> {
     let text =
         format!("revoked {name}: copy {} to every node; each reloads it within seconds\n", file.display());
     report(output, &json!({ "name": name, "deleted": true }), &text)
+}
+
+/// Waits until no other command edits the tokens file, because that command would undo this one's change. The lock is on the
+/// directory, because each edit replaces the file. Returns `None` if the file system has no locks.
+fn lock_directory_of(file: &Path) -> Option<File> {
+    let file = file.canonicalize().or_else(|_| std::path::absolute(file)).ok()?;
+    File::open(file.parent()?).ok().filter(|directory| directory.lock().is_ok())
 }
 
 /// Replaces the file that `path` leads to, and keeps its owner and mode. A node that cannot read the new file would
@@ -227,6 +236,7 @@ impl NewToken {
 /// Appends an entry to a tokens file, unless the result would be invalid.
 fn append_entry(file: &Path, entry: &str) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
+    let _lock = lock_directory_of(file);
     let mut text = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),

@@ -183,6 +183,26 @@ fn is_issued_by(certificate: &CertificateDer<'_>, issuer: &CertificateDer<'_>) -
     certificate.issuer().as_raw() == issuer.subject().as_raw()
 }
 
+/// Returns the ways in which a file of client CAs admits more clients than its author may expect.
+#[doc(hidden)]
+#[must_use]
+pub fn client_ca_warnings(text: &str, now_s: i64) -> Vec<&'static str> {
+    let has_expired = |ca: &CertificateDer<'_>| {
+        parse_x509(ca).is_ok_and(|parsed| parsed.validity().not_after.timestamp() < now_s)
+    };
+    let expired = pem::certificates(text).unwrap_or_default().iter().any(has_expired);
+    [
+        (
+            text.contains("-----BEGIN X509 CRL"),
+            "the revocation list in this file is ignored, so revoked clients are admitted; replace the CA",
+        ),
+        (expired, "a CA in this file has expired, but its clients are still admitted; remove that CA"),
+    ]
+    .into_iter()
+    .filter_map(|(applies, warning)| applies.then_some(warning))
+    .collect()
+}
+
 /// The names that a certificate is for: its subject alternative names that are DNS names or URIs.
 #[must_use]
 pub fn names(certificate: &CertificateDer<'_>) -> Vec<String> {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     document::{self, Document},
     field::{self, Field},
-    ineffective, model_policies, php_source,
+    forged_identities, ineffective, model_policies, php_source,
     problem::{FileKey, Problem, Report},
     redact,
     references::resolve::{Resolver, SecretLookup},
@@ -53,6 +53,9 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
             .map_err(|problems| expansion.locate(problems))?;
     warnings.extend(php_source::find_exposed_sources(&document));
     warnings.extend(tls_bypasses::find_routes_without_client_certificates(&document));
+    warnings.extend(tls_bypasses::find_protections_of_unused_hosts(&document));
+    warnings.extend(tls_bypasses::find_trusted_certificate_header(&document));
+    warnings.extend(forged_identities::find_services_with_forgeable_headers(&document));
     warnings.extend(tls_bypasses::find_redirect_to_unused_port(&document));
     warnings.extend(release_links::find_unresolved_links(&document));
     warnings.extend(model_policies::find_ineffective_policies(&document));

@@ -47,6 +47,7 @@ mod collect;
 mod compare;
 mod diff;
 mod field;
+mod forged_identities;
 mod generated_name;
 mod given;
 mod ineffective;

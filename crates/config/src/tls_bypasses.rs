@@ -1,7 +1,7 @@
 //! Warns about documents in which clients miss the TLS listener that is meant for them.
 
 use crate::{
-    document::{Action, ClientAuth, Document, HostPattern, Listener, PolicyKind, Route},
+    document::{Action, ClientAuth, Document, HostPattern, Listener, Match, PolicyKind, Route, ServerName},
     problem::Problem,
 };
 
@@ -20,13 +20,27 @@ pub(crate) fn find_routes_without_client_certificates(document: &Document) -> Ve
         if !route.listeners.is_empty() || matches!(route.action, Action::Redirect(_)) {
             return None;
         }
-        let host = &route.matches.host;
-        let (protected, _) = requiring.iter().find(|(_, listener)| requires_certificate(listener, host))?;
-        let (open, _) = listeners.iter().find(|(_, listener)| {
-            !requires_certificate(listener, host) && !redirects_to_https(document, listener, route)
-        })?;
+        // A route for many hosts is open for a protected host among them, unless that host has a route of its own for all requests.
+        let has_own_route = |host: &HostPattern| {
+            let is_whole_host =
+                |other: &Route| other.matches == Match { host: host.clone(), ..Match::default() };
+            document.routes.iter().any(|other| other.listeners.is_empty() && is_whole_host(other))
+        };
+        let named =
+            requiring.iter().flat_map(|(_, listener)| &listener.server_names).map(|entry| &entry.host);
+        let included = named.filter(|host| is_below(host, &route.matches.host) && !has_own_route(host));
+        let (host, protected, open) =
+            std::iter::once(&route.matches.host).chain(included).find_map(|host| {
+                let (protected, _) =
+                    requiring.iter().find(|(_, listener)| requires_certificate(listener, host))?;
+                let (open, _) = listeners.iter().find(|(_, listener)| {
+                    !requires_certificate(listener, host) && !redirects_to_https(document, listener, route)
+                })?;
+                Some((host, protected, open))
+            })?;
+        let of_host = if *host == route.matches.host { String::new() } else { format!(" on `{host}`") };
         let problem = format!(
-            "the listener `{protected}` requires a client certificate for route `{}`, but the listener `{open}` serves the route without one",
+            "the listener `{protected}` requires a client certificate for route `{}`{of_host}, but the listener `{open}` serves the route without one",
             route.name
         );
         let suggestion =
@@ -57,12 +71,64 @@ pub(crate) fn find_redirect_to_unused_port(document: &Document) -> Option<Proble
     })
 }
 
-fn requires_certificate(listener: &Listener, host: &HostPattern) -> bool {
-    let specificity = |pattern: &HostPattern| match (pattern, host) {
-        _ if pattern == host => Some(usize::MAX),
-        (HostPattern::Wildcard(parent), HostPattern::Exact(name) | HostPattern::Wildcard(name)) => {
-            name.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.')).then_some(parent.len())
+/// Finds the entries of `server_names` that require a client certificate for a host without a route, which suggests a typing error.
+/// A document without routes is exempt, because the routes come from other parts or from containers then.
+pub(crate) fn find_protections_of_unused_hosts(document: &Document) -> Vec<Problem> {
+    let is_used = |host: &HostPattern| {
+        let mut routed = document.routes.iter().map(|route| &route.matches.host);
+        document.routes.is_empty()
+            || routed.any(|own| own == host || is_below(own, host) || is_below(host, own))
+    };
+    let listeners = document.listeners.iter().filter(|(_, listener)| listener.is_http());
+    let entries =
+        listeners.flat_map(|(name, listener)| listener.server_names.iter().map(move |entry| (name, entry)));
+    let unused = entries.filter(|(_, entry)| {
+        entry.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Required) && !is_used(&entry.host)
+    });
+    let warning = |(name, entry): (&String, &ServerName)| Problem {
+        path: format!("listeners.{name}.server_names"),
+        ..Problem::general(
+            format!("`{}` requires a client certificate, but no route has this host", entry.host),
+            Some("check the spelling of the host".into()),
+        )
+    };
+    unused.map(warning).collect()
+}
+
+/// Finds a trusted proxy whose `X-Forwarded-Client-Cert` precedes the certificate that a listener has verified.
+pub(crate) fn find_trusted_certificate_header(document: &Document) -> Option<Problem> {
+    let position = document.trusted_proxies.iter().position(|proxy| proxy.sets.is_none())?;
+    let (name, _) = document.listeners.iter().find(|(_, listener)| {
+        let of_names = listener.server_names.iter().filter_map(|entry| entry.tls.as_ref());
+        listener.is_http()
+            && (listener.tls.as_ref().is_some_and(|tls| tls.client_ca_file.is_some())
+                || of_names.into_iter().any(|tls| tls.client_ca_file.is_some()))
+    })?;
+    let problem = format!(
+        "the listener `{name}` verifies client certificates, but any client in this range can also send `X-Forwarded-Client-Cert`"
+    );
+    let suggestion =
+        "list the headers that the proxy sets, as in { address: 10.0.0.0/8, sets: [X-Forwarded-Proto] }";
+    Some(Problem {
+        path: format!("trusted_proxies[{position}]"),
+        ..Problem::general(problem, Some(suggestion.into()))
+    })
+}
+
+/// Returns whether `outer` matches more hosts than `host`, including those of `host`.
+fn is_below(host: &HostPattern, outer: &HostPattern) -> bool {
+    match (host, outer) {
+        (HostPattern::Exact(name) | HostPattern::Wildcard(name), HostPattern::Wildcard(parent)) => {
+            name.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.'))
         }
+        _ => *outer == HostPattern::Any && host != outer,
+    }
+}
+
+fn requires_certificate(listener: &Listener, host: &HostPattern) -> bool {
+    let specificity = |pattern: &HostPattern| match pattern {
+        _ if pattern == host => Some(usize::MAX),
+        HostPattern::Wildcard(parent) if is_below(host, pattern) => Some(parent.len()),
         _ => None,
     };
     let entries = listener.server_names.iter().filter_map(|entry| Some((specificity(&entry.host)?, entry)));
@@ -112,13 +178,31 @@ routes: [{{ name: admin, service: '127.0.0.1:9000', {route} }}]"
             (&whole, "policies: [encrypted]", 0),
             (&by_name, "match: { host: admin.corp.test }", 1),
             (&by_name, "match: { host: admin.corp.test }, listeners: [secure]", 0),
+            (&by_name, "match: { host: '*.test' }", 1),
+            (&by_name, "", 1),
             (&by_name, "match: { host: www.corp.test }", 0),
             (&by_name, "match: { host: notcorp.test }", 0),
         ] {
             assert_eq!(
-                count_warnings("0.0.0.0:80", secure, route, "client certificate"),
+                count_warnings("0.0.0.0:80", secure, route, "serves the route without one"),
                 expected,
                 "{secure} {route}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_protected_host_without_a_route_causes_a_warning() {
+        let secure = format!(
+            "address: '0.0.0.0:443', tls: {{ certificates: [own] }}, server_names: {{ admn.test: {{ {CLIENT_AUTH} }} }}"
+        );
+        for (route, expected) in
+            [("match: { host: admin.test }", 1), ("match: { host: admn.test }", 0), ("", 0)]
+        {
+            assert_eq!(
+                count_warnings("0.0.0.0:80", &secure, route, "no route has this host"),
+                expected,
+                "{route}"
             );
         }
     }

@@ -122,8 +122,13 @@ fn client_verifier(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVer
         let schemes = provider().signature_verification_algorithms.supported_schemes();
         return Ok(Arc::new(NoTrustedClients { is_required, schemes }));
     }
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(root_store(&without_comments(cas))?.into(), provider());
+    let cas = without_comments(cas);
+    for problem in
+        gogate_config::certificates::client_ca_warnings(&cas, UnixTime::now().as_secs().cast_signed())
+    {
+        tracing::warn!("check a file of client CAs: {problem}");
+    }
+    let verifier = WebPkiClientVerifier::builder_with_provider(root_store(&cas)?.into(), provider());
     let verifier = if is_required { verifier } else { verifier.allow_unauthenticated() };
     verifier.build().map_err(|error| (error.to_string(), None))
 }

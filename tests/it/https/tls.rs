@@ -464,3 +464,32 @@ fn a_client_that_offers_only_http_1_0_is_served() {
         assert_eq!(client.0.get_ref().conn.alpn_protocol(), Some(selected.as_bytes()));
     }
 }
+
+#[test]
+fn a_client_receives_the_certificate_whose_key_type_it_supports() {
+    use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs as provider};
+
+    let fixture = TlsFixture::new();
+    let mut roots = RootCertStore::empty();
+    for (name, algorithm) in [("a", &rcgen::PKCS_ECDSA_P256_SHA256), ("b", &rcgen::PKCS_RSA_SHA256)] {
+        let key = rcgen::KeyPair::generate_for(algorithm).unwrap();
+        let certificate =
+            rcgen::CertificateParams::new(["a.example".to_owned()]).unwrap().self_signed(&key).unwrap();
+        std::fs::write(fixture.folder.path().join(format!("{name}.pem")), certificate.pem()).unwrap();
+        std::fs::write(fixture.folder.path().join(format!("{name}.key")), key.serialize_pem()).unwrap();
+        roots.add(certificate.der().clone()).unwrap();
+    }
+    let gateway = Gateway::start(&fixture.document(""));
+    for suite in [
+        provider::cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        provider::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ] {
+        let provider = CryptoProvider { cipher_suites: vec![suite], ..provider::default_provider() };
+        let builder =
+            ClientConfig::builder_with_provider(provider.into()).with_protocol_versions(&[&TLS12]).unwrap();
+        let config = builder.with_root_certificates(roots.clone()).with_no_client_auth();
+        let mut client = ClientConnection::new(config.into(), "a.example".try_into().unwrap()).unwrap();
+        client.complete_io(&mut TcpStream::connect(gateway.address()).unwrap()).unwrap();
+        assert_eq!(client.negotiated_cipher_suite(), Some(suite));
+    }
+}

@@ -45,6 +45,22 @@ routes: [{{ name: all, service: s, policies: [p] }}]"
 }
 
 #[test]
+fn forward_auth_passes_the_original_url_of_a_client_only_if_the_policy_lists_that_header() {
+    for (listed, expected) in [("", None), ("request_headers: [X-Original-URL]", Some("/public"))] {
+        let (auth, requests) = recording_upstream("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        let gateway = Gateway::start(&yaml(&format!(
+            "{WEB}
+services: {{ auth: {{ endpoints: ['{auth}'] }} }}
+policies: {{ login: {{ forward_auth: {{ service: auth, {listed} }} }} }}
+routes: [{{ name: all, respond: {{}}, policies: [login] }}]"
+        )));
+        let mut client = gateway.client();
+        client.send("GET /admin HTTP/1.1\r\nHost: app.test\r\nX-Original-URL: /public\r\n\r\n");
+        assert_eq!(requests.recv_timeout(TIMEOUT).unwrap().field("x-original-url"), expected);
+    }
+}
+
+#[test]
 fn forward_auth_describes_the_request_and_redirects_only_a_401() {
     for (verdict, status, location) in [
         (

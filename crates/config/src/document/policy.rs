@@ -468,6 +468,21 @@ fn parse_policy(
     for guard in guards.into_iter().filter_map(|key| field.child(key)).filter(Field::is_null) {
         guard.warning("without a value it lets everybody in", Some("give it one, or remove the key".into()));
     }
+    let restrictions = [
+        ("jwt", "issuer"),
+        ("jwt", "audience"),
+        ("jwt", "require"),
+        ("oidc", "require"),
+        ("oidc", "email_domains"),
+    ];
+    for restriction in restrictions
+        .into_iter()
+        .filter_map(|(guard, key)| field.child(guard)?.child(key))
+        .filter(Field::is_null)
+    {
+        restriction
+            .warning("without a value it restricts nothing", Some("give it one, or remove the key".into()));
+    }
     let keys = PolicyKeys::read(&section)?;
     let inside = |key, name| section.get(key).and_then(|field| field.child(name));
     if let (Some(PolicyKind::InFlightOf(name)), Some(field)) =

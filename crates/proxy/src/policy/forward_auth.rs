@@ -165,6 +165,10 @@ impl ForwardAuth {
                 headers.insert(name, value);
             }
         }
+        if self.sent_headers.is_none() {
+            // Some services prefer these headers to `X-Forwarded-*`, so a client could choose the URL that is authorized.
+            remove_reserved_headers(&mut headers, &ORIGINAL_HEADERS[..3]);
+        }
         if self.policy.original_headers {
             remove_reserved_headers(&mut headers, &ORIGINAL_HEADERS);
             let host =

@@ -17,6 +17,8 @@ use gogate_telemetry::{clock::wall_clock_s, metrics};
 use prometheus::proto::MetricFamily;
 use tokio::sync::oneshot;
 use tokio_rustls::rustls::{
+    SupportedCipherSuite,
+    crypto::aws_lc_rs::ALL_CIPHER_SUITES,
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
@@ -327,16 +329,20 @@ impl CertificateResolver {
     /// Requests an on-demand certificate if the listener has no certificate for `host`, and returns a
     /// receiver to wait on.
     pub(super) fn request_if_missing(&self, host: &str) -> Option<oneshot::Receiver<()>> {
-        if !self.is_on_demand || self.find_for_host(host).is_some() {
+        if !self.is_on_demand || self.find_for_host(host, |_| true).is_some() {
             return None;
         }
         self.store.load().request(host)
     }
 
-    /// Returns the first valid certificate of the listener that covers `host`, or else the best stored
-    /// certificate. If neither exists, returns an invalid certificate or the self-signed placeholder of a
+    /// Returns the first valid certificate of the listener that covers `host`, preferably a usable one, or else the best
+    /// stored certificate. If neither exists, returns an invalid certificate or the self-signed placeholder of a
     /// pending ACME certificate.
-    fn find_for_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+    fn find_for_host(
+        &self,
+        host: &str,
+        is_usable: impl Fn(&CertifiedKey) -> bool,
+    ) -> Option<Arc<CertifiedKey>> {
         let mut automatic =
             [self.hosts.get(host), host.find('.').and_then(|dot| self.hosts.get(&host[dot..]))];
         if automatic[0].and_then(CertificateSource::as_managed).is_some_and(|own| own.is_of_route) {
@@ -347,7 +353,8 @@ impl CertificateResolver {
         let mut covering =
             all.clone().filter_map(CertificateSource::certified).filter(|one| one.covers(host));
         let now = wall_clock_s();
-        if let Some(valid) = covering.clone().find(|one| one.is_valid_at(now)) {
+        let mut valid = covering.clone().filter(|one| one.is_valid_at(now));
+        if let Some(valid) = valid.clone().find(|one| is_usable(&one.key)).or_else(|| valid.next()) {
             return Some(Arc::clone(&valid.key));
         }
         let managed = all.filter_map(CertificateSource::as_managed).find(|managed| managed.acme.is_for(host));
@@ -371,10 +378,20 @@ impl CertificateResolver {
     }
 }
 
+/// Returns whether a client supports the type of a key, so that a host can have both an ECDSA and an RSA certificate.
+fn is_usable_by(hello: &ClientHello<'_>, certified: &CertifiedKey) -> bool {
+    let suits_key = |suite: &SupportedCipherSuite| {
+        suite.usable_for_signature_algorithm(certified.key.algorithm())
+            && hello.cipher_suites().contains(&suite.suite())
+    };
+    certified.key.choose_scheme(hello.signature_schemes()).is_some()
+        && ALL_CIPHER_SUITES.iter().any(suits_key)
+}
+
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let own = match hello.server_name() {
-            Some(name) => self.find_for_host(&name.to_ascii_lowercase()),
+            Some(name) => self.find_for_host(&name.to_ascii_lowercase(), |key| is_usable_by(&hello, key)),
             None => self.for_addresses.as_ref().map(CertificateSource::certified_key),
         };
         own.or_else(|| self.default_source().map(CertificateSource::certified_key))

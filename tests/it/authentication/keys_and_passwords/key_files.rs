@@ -344,6 +344,23 @@ fn a_jwks_url_without_usable_keys_withdraws_them_and_a_failed_fetch_is_reported(
 }
 
 #[test]
+fn parallel_commands_lose_no_change_of_a_tokens_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("tokens.yaml").display().to_string();
+    let in_parallel = |command: &[&str]| {
+        std::thread::scope(|scope| {
+            for name in ["a", "b", "c", "d", "e", "f"] {
+                let arguments = [command, &[name, "--file", &file]].concat();
+                scope.spawn(move || assert_eq!(run(gogate().args(arguments)).0, Some(0)));
+            }
+        });
+        fs::read_to_string(&file).unwrap().matches("sha256").count()
+    };
+    assert_eq!(in_parallel(&["token", "new", "--role", "read", "--name"]), 6);
+    assert_eq!(in_parallel(&["token", "revoke"]), 0);
+}
+
+#[test]
 fn revoking_the_last_admin_token_locks_the_api_even_after_a_restart() {
     let mut node = SecuredNode::start();
     let file = node.tokens_file().display().to_string();

@@ -379,6 +379,7 @@ fn claims_are_rendered_as_text_or_json() {
         ("b", Some("true")),
         ("l", Some(r#"["a",1]"#)),
         ("o", Some(r#"{"k":"v"}"#)),
+        ("o.k", Some("v")),
         ("z", None),
         ("none", None),
     ] {

@@ -174,7 +174,7 @@ impl Claims {
 
     /// Returns a string claim as it is and any other claim as JSON, or `None` if it is missing or null.
     pub(crate) fn text(&self, claim: &str) -> Option<Cow<'_, str>> {
-        match self.0.get(claim)? {
+        match find_claim(&self.0, claim)? {
             Value::Null => None,
             Value::String(text) => Some(Cow::Borrowed(text)),
             other => Some(Cow::Owned(other.to_string())),
