@@ -377,6 +377,27 @@ impl Cluster {
         status::voting_blocked_reason(&self.node())
     }
 
+    /// Returns the reason if a peer has recently refused this node, for example because of another secret.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn peer_refusal(&self) -> Option<String> {
+        self.node().group.links.latest_refusal().get()
+    }
+
+    /// Returns an explanation if this node has formed an empty cluster of its own, although another cluster counts it as a member.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stray_cluster_problem(&self) -> Option<String> {
+        let other = self.node().group.links.foreign_cluster().get()?;
+        let is_empty = self.read(|state| state.documents().current_version() == 0);
+        (is_empty && self.status().members.len() == 1).then(|| {
+            format!(
+                "this node has formed a new cluster, but the cluster {other} still counts it as a member: stop it, empty its data \
+                 directory, and list the other nodes in `cluster.peers`"
+            )
+        })
+    }
+
     /// Returns why a write at this node cannot succeed now, if there is a reason.
     pub fn write_problem(&self) -> Option<String> {
         self.check_raft_available().err().or_else(|| status::write_unavailable_reason(&self.node()))

@@ -194,6 +194,9 @@ impl PeerService {
         let text = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let number = |name| text(name).parse::<u64>().unwrap_or_default();
         if text(CLUSTER_UUID_HEADER) != identity.cluster_uuid {
+            if let Some(node) = self.node_identity.node().filter(|_| !text(CLUSTER_UUID_HEADER).is_empty()) {
+                node.group.links.foreign_cluster().record(text(CLUSTER_UUID_HEADER));
+            }
             return Err(self.log_refusal(Status::permission_denied(format!(
                 "node `{}` belongs to cluster {}, not to {}",
                 self.node_identity.profile.configured.name,

@@ -69,6 +69,11 @@ fn parse_secrets(lines: &str) -> Result<Vec<AsciiMetadataValue>, String> {
         return Err(format!("has more than {SECRET_FILE_BYTES_MAX} bytes: name the right file"));
     }
     let words = lines.lines().map(str::trim).filter(|word| !word.is_empty());
+    if words.clone().count() > 1 && words.clone().any(|word| word.starts_with('#')) {
+        tracing::warn!(
+            "a line of the peer secret begins with `#`; the file has no comments, so that line is accepted as a secret: remove it"
+        );
+    }
     let accepted = words.map(|word| {
         let value = AsciiMetadataValue::try_from(word).ok();
         value.filter(|_| word.bytes().all(|byte| byte.is_ascii_graphic()))

@@ -81,12 +81,12 @@ impl Metering {
 
     /// Returns once the cluster has recorded all requests that were counted before the call. [`Self::run`] must be running.
     pub async fn flush(&self) {
-        if self.cluster.is_removed() {
-            // This node's state never shows the batches as recorded, and no later process could submit them.
+        if self.cluster.is_removed() || self.cluster.absence().is_some() {
+            // This node's state never shows the batches as recorded, and it may be unable to save them for a later process.
             for usage in self.unconfirmed_batches_with_targets() {
                 if !self.cluster.propose_at_former_members(&self.command_for(usage), CALL_TIMEOUT).await {
                     tracing::warn!(
-                        "cannot report the last usage of this removed node; these requests are not counted"
+                        "cannot report the last usage of this node, which is no longer a working member"
                     );
                     break;
                 }

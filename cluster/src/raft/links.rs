@@ -26,6 +26,7 @@ use tonic::{
 use super::{
     compat::legacy_peers::LegacyPeers,
     latency::LatencyTracker,
+    recent_text::RecentText,
     stream::{AuthMethod, Connector, PeerChannel},
     wire::{
         CLUSTER_UUID_HEADER, FLOW_CONTROL_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
@@ -80,6 +81,10 @@ struct ConnectionPool {
     latency: Arc<LatencyTracker>,
     /// The connection and authentication errors that were already logged, so that each is logged once.
     refusals: Arc<Mutex<BTreeSet<String>>>,
+    /// The latest reason with which a peer has refused this node.
+    latest_refusal: Arc<RecentText>,
+    /// The UUID of another cluster whose member has called this node as one of its own.
+    foreign_cluster: Arc<RecentText>,
 }
 
 /// The connection to one peer. Cheap to make.
@@ -101,6 +106,14 @@ struct TargetMember {
 }
 
 impl PeerLinks {
+    pub(crate) fn latest_refusal(&self) -> &RecentText {
+        &self.shared.latest_refusal
+    }
+
+    pub(crate) fn foreign_cluster(&self) -> &RecentText {
+        &self.shared.foreign_cluster
+    }
+
     /// Creates an empty connection pool. `advertise` is the address at which peers reach this node.
     pub(crate) fn new(secret: Option<Arc<PeerSecret>>, tls: Option<Arc<PeerTls>>, advertise: &str) -> Self {
         let shared = ConnectionPool {
@@ -114,6 +127,8 @@ impl PeerLinks {
             legacy_peers: Arc::default(),
             latency: Arc::default(),
             refusals: Arc::default(),
+            latest_refusal: Arc::default(),
+            foreign_cluster: Arc::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -257,6 +272,7 @@ impl PeerLink {
         if !matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::NotFound) {
             return;
         }
+        self.shared.latest_refusal.record(status.message());
         let mut refusals = self.shared.refusals.lock();
         if refusals.len() < LOGGED_REFUSALS_MAX
             && refusals.insert(format!("{} {}", self.address, status.message()))

@@ -26,6 +26,7 @@ mod network;
 mod openraft_limits;
 mod peer;
 mod recent_hashes;
+mod recent_text;
 mod replica;
 mod replication;
 mod snapshot_transfer;

@@ -25,7 +25,7 @@ use tokio::signal::unix::Signal;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tracing::{error, info, warn};
 
-use crate::auth::Access;
+use crate::{auth::Access, node_certificate::NodeCertificate};
 
 /// A set of credential files that are watched and reloaded together.
 pub struct WatchedCredentialFiles {
@@ -36,6 +36,7 @@ pub struct WatchedCredentialFiles {
     load: Box<dyn FnMut() -> Result<(), LoadError> + Send>,
     /// The latest error in the log, which retries do not repeat.
     logged_error: Option<String>,
+    certificate: Option<Arc<NodeCertificate>>,
 }
 
 /// The reason why credential files cannot be loaded.
@@ -219,6 +220,7 @@ impl WatchedCredentialFiles {
             status: Arc::default(),
             load,
             logged_error: None,
+            certificate: None,
         }
     }
 
@@ -239,9 +241,22 @@ impl WatchedCredentialFiles {
         Self::with_loader("admin.tokens_file", vec![file], Box::new(load))
     }
 
+    fn of_tls(
+        key: &'static str,
+        files: TlsFiles,
+        load: impl FnMut() -> Result<(), String> + Send + 'static,
+    ) -> Self {
+        let watched = Self::new(key, tls_file_paths(&files), load);
+        Self { certificate: Some(Arc::new(NodeCertificate::read(key, files))), ..watched }
+    }
+
+    pub(crate) fn certificate(&self) -> Option<Arc<NodeCertificate>> {
+        self.certificate.clone()
+    }
+
     /// Watches the TLS files of the admin API.
     pub fn admin_tls(files: TlsFiles, server: Arc<ArcSwap<ServerConfig>>) -> Self {
-        Self::new("admin.tls", tls_file_paths(&files), move || {
+        Self::of_tls("admin.tls", files.clone(), move || {
             server.store(read_admin_tls(&files)?);
             Ok(())
         })
@@ -249,7 +264,7 @@ impl WatchedCredentialFiles {
 
     /// Watches the files for mutual TLS between peers.
     pub fn peer_tls(files: TlsFiles, advertise: String, peer_tls: Arc<PeerTls>) -> Self {
-        Self::new("peer.tls", tls_file_paths(&files), move || {
+        Self::of_tls("peer.tls", files.clone(), move || {
             let (client, server) = read_peer_tls(&files, &advertise)?;
             peer_tls.replace(client, server);
             Ok(())
@@ -284,6 +299,7 @@ impl WatchedCredentialFiles {
         match outcome {
             Ok(()) => {
                 self.status.record_success();
+                self.certificate.iter().for_each(|certificate| certificate.reload());
                 self.logged_error = None;
                 info!(key = self.key, "credential files reloaded");
             }

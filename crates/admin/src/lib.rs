@@ -26,6 +26,7 @@ pub mod consul;
 pub mod context;
 pub mod credentials;
 mod error;
+mod node_certificate;
 mod resources;
 mod response;
 pub mod server;

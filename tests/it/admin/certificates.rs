@@ -199,6 +199,8 @@ fn peers_authenticate_by_certificate_and_reload_it_without_a_restart() {
     }
     cluster.wait_until_ready();
     cluster.register(0, "a", "api", "127.0.0.1:9".parse().unwrap());
+    let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
+    assert!(metrics.contains("gogate_certificate_not_after_seconds{certificate=\"peer.tls\"}"), "{metrics}");
     // A plaintext connection to the peer port gets at most a TLS alert.
     let content = std::fs::read_to_string(cluster.file(0)).unwrap();
     let peer: SocketAddr =

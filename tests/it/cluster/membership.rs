@@ -394,3 +394,27 @@ fn scale_down_ignores_nodes_outside_the_stateful_set() {
     let (code, _, stderr) = cluster.cli(Some(0), &["cluster", "scale-down", "n", "--replicas", "1"]);
     assert_eq!((code, stderr.trim()), (Some(0), "no member is beyond n-0"));
 }
+
+#[test]
+fn a_wiped_seed_that_forms_a_cluster_of_its_own_is_not_ready() {
+    let mut cluster = TestCluster::start(1);
+    for _ in 0..2 {
+        let node = cluster.prepare_joining_node("voter");
+        cluster.start_node(node);
+        eventually(TIMEOUT, "the node is added", || {
+            match cluster.cli(Some(0), &["cluster", "add", cluster.peer(node)]) {
+                (Some(0), ..) => Ok(()),
+                (_, _, error) => Err(error),
+            }
+        });
+    }
+    cluster.wait_until_ready();
+    cluster.kill(0);
+    cluster.wipe(0);
+    cluster.start_node(0);
+    eventually(TIMEOUT, "the seed notices its former cluster", || {
+        let response = get(cluster.admin(0), "/readyz?verbose").map_err(|error| error.to_string())?;
+        let is_explained = response.status == 503 && response.text().contains("still counts it as a member");
+        if is_explained { Ok(()) } else { Err(response.text()) }
+    });
+}

@@ -1,11 +1,13 @@
 //! Tests on real nodes what an owner needs for invoices: which requests count, corrections, soft quotas, keys and imports.
 
+use std::time::Duration;
+
 use gogate::config::sha256_hex;
 use gogate_proto::v1::{self, consumers_client::ConsumersClient};
 use serde_json::{Value, json};
 
 use super::consumers::{await_usage, cli, new_key, request};
-use crate::harness::{TestCluster, json};
+use crate::harness::{TestCluster, eventually, get, json};
 
 const DOCUMENT: &str = "listeners: { web: { address: '127.0.0.1:8080' } }
 plans:
@@ -258,4 +260,35 @@ fn a_restore_with_keep_usage_changes_no_bill() {
     assert_eq!(invoice_rows(&cluster), before);
     assert_eq!(statuses(&cluster, &key), [200; 5]);
     await_usage(&cluster, "acme", 10);
+}
+
+#[test]
+fn keep_usage_is_refused_if_it_would_discard_the_usage_of_another_cluster() {
+    let (old, new) = (start(), start());
+    statuses::<5>(&old, &new_key(&old, "acme", "soft"));
+    await_usage(&old, "acme", 5);
+    let backup = old.dir.path().join("backup").display().to_string();
+    cli(&old, &format!("cluster backup {backup}"));
+    new_key(&new, "tester", "soft");
+    let (_, _, refusal) = new.cli(Some(0), &["cluster", "restore", &backup, "--force", "--keep-usage"]);
+    assert!(refusal.contains("which the backup has for acme"), "{refusal}");
+}
+
+#[test]
+fn a_node_with_a_full_disk_reports_its_usage_when_it_stops() {
+    let mut cluster = TestCluster::start(3);
+    cluster.apply(0, DOCUMENT);
+    let key = new_key(&cluster, "acme", "pro");
+    assert_eq!(request(cluster.web(2), "/", &key).status, 200);
+    cluster.fill_disk(2, true);
+    eventually(Duration::from_secs(60), "the node leaves the consensus", || {
+        cli(&cluster, "consumer set other --plan free");
+        let report = get(cluster.admin(2), "/readyz?verbose").unwrap().text();
+        if report.contains("[-] consensus") { Ok(()) } else { Err(report) }
+    });
+    for _ in 0..20 {
+        assert_eq!(request(cluster.web(2), "/", &key).status, 200);
+    }
+    cluster.stop(2);
+    await_usage(&cluster, "acme", 21);
 }

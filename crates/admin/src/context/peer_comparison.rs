@@ -39,6 +39,9 @@ pub(crate) struct ServedState {
     /// A number that grows with each change of the document, the registry or the secrets, and with each revocation. The index of the
     /// log does not suit, because it also grows with each tick, so that nodes whose disks fail together would all defer to one of them.
     revision: u64,
+    /// Whether the node has the current version of every published site.
+    #[serde(default)]
+    has_all_sites: bool,
 }
 
 /// This node's position among its reachable peers.
@@ -48,7 +51,7 @@ pub(crate) enum Standing {
     Best,
     /// A peer has a newer state. The text explains why changes do not reach this node.
     Behind(String),
-    /// A peer runs the components of the document that fail on this node.
+    /// A peer runs the components of the document that fail on this node, or has a site that this node cannot fetch.
     Degraded,
 }
 
@@ -60,7 +63,9 @@ impl Standing {
                 reason.unwrap_or_else(|| "another node serves changes that have not reached it".to_owned()),
             );
         }
-        let has_fault = reason.is_some() || !context.published.failed_parts().is_empty();
+        let has_fault = reason.is_some()
+            || !context.published.failed_parts().is_empty()
+            || context.sites.lacks_current_version();
         if has_fault && has_better_peer(context).await {
             reason.map_or(Self::Degraded, Self::Behind)
         } else {
@@ -74,6 +79,7 @@ impl Standing {
 struct LocalNode {
     is_behind: bool,
     has_failed_parts: bool,
+    lacks_sites: bool,
     revision: u64,
     config_version: u64,
     applied: u64,
@@ -95,6 +101,7 @@ impl ServedState {
             may_miss_changes: may_miss_changes(cluster),
             accepts_traffic: is_member && has_state && runs_document && !is_draining,
             revision: published.version() + revisions,
+            has_all_sites: !context.sites.lacks_current_version(),
         }
     }
 }
@@ -112,6 +119,8 @@ impl LocalNode {
             _ => report.filter(|peer| !peer.draining && peer.config_error.is_empty()).is_some_and(|peer| {
                 (self.is_behind && peer.applied > self.applied)
                     || (self.has_failed_parts && peer.config_version >= self.config_version)
+                    || (self.lacks_sites
+                        && served.is_some_and(|peer| peer.has_all_sites && !peer.may_miss_changes))
             }),
         }
     }
@@ -194,6 +203,7 @@ async fn has_better_peer(context: &Context) -> bool {
     let local = LocalNode {
         is_behind: cluster.behind().is_some(),
         has_failed_parts: !context.published.failed_parts().is_empty(),
+        lacks_sites: context.sites.lacks_current_version(),
         revision: ServedState::of(context).revision,
         config_version: context.published.version(),
         applied: cluster.status().applied,
@@ -216,9 +226,10 @@ mod tests {
             has_failed_parts: bits & 2 != 0,
             revision: bits >> 2 & 1,
             config_version: bits >> 3 & 1,
-            applied: bits >> 4,
+            applied: bits >> 4 & 1,
+            lacks_sites: bits >> 5 != 0,
         };
-        (0..32).map(node).collect()
+        (0..64).map(node).collect()
     }
 
     fn defers(node: LocalNode, peer: LocalNode, draining: bool) -> bool {
@@ -240,6 +251,7 @@ mod tests {
                 may_miss_changes: peer.is_behind,
                 accepts_traffic: !draining,
                 revision: peer.revision,
+                has_all_sites: !peer.lacks_sites,
             }),
             Some(&report),
         )

@@ -17,7 +17,7 @@ use gogate_telemetry::{access_log::date_and_time, metrics};
 use prometheus::proto::MetricFamily;
 use serde_json::json;
 
-use crate::credentials::WatchedCredentialFiles;
+use crate::{credentials::WatchedCredentialFiles, node_certificate::NodeCertificate};
 
 const TOPIC: &str = "reload problems";
 
@@ -29,13 +29,16 @@ pub struct ReloadProblems {
     proxy: Arc<Proxy>,
     /// The status of each group of credential files, with the key of the node file that names it.
     credentials: Vec<(&'static str, Arc<ReloadStatus>)>,
+    /// The certificates among the credential files.
+    pub(crate) certificates: Vec<Arc<NodeCertificate>>,
 }
 
 impl ReloadProblems {
     /// Creates the collector, and lets all nodes query it.
     pub fn start(cluster: &Cluster, proxy: Arc<Proxy>, credentials: &[WatchedCredentialFiles]) -> Arc<Self> {
+        let certificates = credentials.iter().filter_map(WatchedCredentialFiles::certificate).collect();
         let credentials = credentials.iter().map(WatchedCredentialFiles::key_and_status).collect();
-        let problems = Arc::new(Self { proxy, credentials });
+        let problems = Arc::new(Self { proxy, credentials, certificates });
         let served = Arc::clone(&problems);
         cluster.serve_calls(TOPIC, move |_| {
             let problems = Arc::clone(&served);

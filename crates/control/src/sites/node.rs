@@ -34,6 +34,8 @@ pub(super) struct SyncStatus {
     pub(super) fetched_bytes: BTreeMap<Content, u64>,
     /// Whether this node has tried to fetch the current version of each site since it caught up with its cluster.
     pub(super) has_caught_up: bool,
+    /// Whether the fetch of some site's current version has failed.
+    pub(super) lacks_current_version: bool,
 }
 
 impl Sites {
@@ -52,6 +54,11 @@ impl Sites {
         let records = self.cluster.read(SiteRecord::read_all).readable;
         let status = self.status.lock();
         records.iter().any(|(name, record)| record.current.as_ref() != status.served_versions.get(name))
+    }
+
+    /// Returns whether this node has failed to fetch the current version of a site, for example because its disk is nearly full.
+    pub fn lacks_current_version(&self) -> bool {
+        self.status.lock().lacks_current_version
     }
 
     /// Returns the metrics of sites, or nothing if this node serves no site.

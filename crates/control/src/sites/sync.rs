@@ -128,6 +128,8 @@ impl Synchronizer {
             let is_untried = |version: &WantedVersion| {
                 version.need == Need::Current && !self.fetcher.has_failed(version.manifest)
             };
+            self.sites.status.lock().lacks_current_version =
+                missing.iter().any(|version| version.need == Need::Current && !is_untried(version));
             if has_caught_up && !missing.iter().any(is_untried) {
                 self.sites.status.lock().has_caught_up = true;
                 if missing.iter().all(|version| version.need != Need::Announced) {

@@ -34,8 +34,8 @@ struct ReadinessConditions {
     is_draining: bool,
     is_removed: bool,
     /// Set to an explanation if this node is excluded from the cluster because its data directory is a copy
-    /// of another member's.
-    copied: Option<String>,
+    /// of another member's, or because it has formed a cluster of its own after losing its data.
+    exclusion: Option<String>,
     /// Whether this node was started from an outdated copy of its data directory, made before other members
     /// joined the cluster.
     is_outdated: bool,
@@ -68,7 +68,7 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     let ReadinessConditions {
         is_draining,
         is_removed,
-        copied,
+        exclusion,
         catch_up_reason,
         has_cluster_state,
         is_serving,
@@ -89,7 +89,7 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     if is_removed {
         line(false, "member", "this node was removed from its cluster; it serves what it last knew: stop it");
     }
-    if let Some(reason) = copied.or_else(|| context.cluster.vote_problem()) {
+    if let Some(reason) = exclusion.or_else(|| context.cluster.vote_problem()) {
         line(false, "member", &reason);
     }
     match (&catch_up_reason, &standing) {
@@ -124,12 +124,21 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     );
     if is_loading_sites {
         line(false, "sites", "this node is fetching the published sites");
+    } else if context.sites.lacks_current_version() {
+        line(
+            false,
+            "sites",
+            "this node cannot fetch the current version of a published site; its log has the cause",
+        );
     }
     if !file_error.is_empty() {
         line(false, "gateway.file", &file_error);
     }
     if let Some(reason) = context.cluster.absence() {
         line(false, "consensus", &format!("{reason}; this node returns by itself as soon as it can"));
+    }
+    if let Some(refusal) = context.cluster.peer_refusal().filter(|_| quorum.is_err()) {
+        line(false, "peers", &refusal);
     }
     match quorum {
         Ok(()) => line(true, "quorum", "ok"),
@@ -159,7 +168,7 @@ impl ReadinessConditions {
         Self {
             is_draining: context.proxy.is_draining() || context.drain.has_begun(),
             is_removed: context.cluster.is_removed(),
-            copied: context.cluster.copied(),
+            exclusion: context.cluster.copied().or_else(|| context.cluster.stray_cluster_problem()),
             is_outdated: context.cluster.is_outdated(),
             catch_up_reason: context.catch_up.reason_to_wait(),
             has_cluster_state: context.published.has_cluster_state(*context.caught_up.borrow()),
@@ -176,7 +185,7 @@ impl ReadinessConditions {
     }
 
     fn are_met(&self) -> bool {
-        let is_member = !self.is_removed && self.copied.is_none() && !self.is_outdated;
+        let is_member = !self.is_removed && self.exclusion.is_none() && !self.is_outdated;
         let has_state = self.catch_up_reason.is_none() && self.has_cluster_state && !self.is_loading_sites;
         has_state && self.is_serving && self.standing == Standing::Best && !self.is_draining && is_member
     }

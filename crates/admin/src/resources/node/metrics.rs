@@ -65,6 +65,7 @@ pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
             return Err(ApiError::Unavailable(format!("the metrics could not be gathered: {error}")));
         }
     }
+    add_node_certificates(context, &mut families);
     families.extend(context.certificates.families());
     families.extend(consumers::metrics::families(&context.proxy.enforcer().view()));
     families.extend(context.sites.metric_families());
@@ -112,6 +113,18 @@ fn encode_metrics(
     let mut gzip = BufWriter::new(GzEncoder::new(body, Compression::fast()));
     TextEncoder::new().encode(families, &mut gzip)?;
     Ok(gzip.into_inner().map_err(IntoInnerError::into_error)?.finish()?)
+}
+
+/// Adds the certificates of the node file to the gauge of the document's certificates, so that the same alert covers both.
+fn add_node_certificates(context: &Context, families: &mut Vec<MetricFamily>) {
+    let certificates = &context.reload_problems.certificates;
+    let samples = certificates.iter().map(|own| (vec![("certificate", own.key)], own.seconds_left() as f64));
+    let mut own =
+        metrics::gauge(metrics::CERTIFICATE_NOT_AFTER_SECONDS, "seconds until a certificate ends", samples);
+    match families.iter_mut().find(|family| family.name() == own.name()) {
+        Some(family) => family.mut_metric().extend(own.take_metric()),
+        None => families.extend((!certificates.is_empty()).then_some(own)),
+    }
 }
 
 /// Builds the control plane's metric families from the current state.
