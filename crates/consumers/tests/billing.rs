@@ -561,3 +561,38 @@ fn the_overage_under_a_former_plan_stays_whatever_happens_to_that_plan() {
         }
     }
 }
+
+#[test]
+fn another_change_of_the_plan_keeps_the_order_of_the_earlier_terms() {
+    for (history, expected) in
+        [([("pro", 2), ("free", 30), ("pro", 40)], 0), ([("free", 5), ("pro", 20), ("free", 50)], 50)]
+    {
+        let mut books = Books::with_quota(PeriodUnit::Month, 10);
+        let quota = |requests| PlanQuota { unit: PeriodUnit::Month, requests: Some(requests), tokens: None };
+        let quotas = [("free".to_owned(), quota(10)), ("pro".to_owned(), quota(100))].into();
+        books
+            .apply(ConsumerChange::AdvanceCalendar(CalendarStep {
+                now: hour(0),
+                final_before: hour(0),
+                quotas,
+            }))
+            .unwrap();
+        for (plan, requests) in history {
+            books.put("acme", plan);
+            books.use_now(requests);
+        }
+        books.put("acme", "unlisted");
+        assert_eq!((books.overage(february()), books.acme(february()).by_plan.len()), (expected, 3));
+    }
+}
+
+#[test]
+fn a_credit_reduces_the_overage_under_a_removed_plan() {
+    let mut books = Books::with_quota(PeriodUnit::Month, 100);
+    books.use_now(130);
+    books.put("acme", "renamed");
+    let step = CalendarStep { now: hour(0), final_before: hour(0), quotas: BTreeMap::new() };
+    books.apply(ConsumerChange::AdvanceCalendar(step)).unwrap();
+    books.credit("excess", Some(25)).unwrap();
+    assert_eq!(books.overage(february()), 5);
+}

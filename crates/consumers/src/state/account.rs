@@ -13,6 +13,9 @@ use crate::period::{Hour, Period, PeriodUnit};
 /// Maximum number of credits of one consumer in one month.
 pub const CREDITS_PER_MONTH_MAX: usize = 100;
 
+/// Beyond this number of changes of the plan in one period, the usage is added to the plan's latest entry.
+const FORMER_PLANS_MAX: usize = 64;
+
 /// The approximate encoded size of a record or a credit without its strings.
 const RECORD_BYTES: usize = 32;
 
@@ -105,17 +108,21 @@ impl Account {
     }
 
     /// Assigns the usage since the last change of the plan to the plan in `settings`. `totals` has the usage of the
-    /// hour, day and month.
+    /// hour, day and month. Without `keeps_order`, as in format 8, a plan that the consumer leaves again gets no second entry.
     pub(super) fn leave_plan(
         &mut self,
         settings: &Arc<BillingSettings>,
         totals: [Amounts; 3],
         revision: u64,
+        keeps_order: bool,
     ) {
         for (unit, total) in PeriodUnit::ALL.into_iter().zip(totals) {
             let record = self.record(self.latest_hour.period(unit), settings);
             let used = total.minus(record.former_total());
-            match record.former_plans.iter_mut().find(|(plan, _)| *plan == settings.plan) {
+            let searched =
+                if keeps_order && record.former_plans.len() < FORMER_PLANS_MAX { 1 } else { usize::MAX };
+            match record.former_plans.iter_mut().rev().take(searched).find(|(plan, _)| *plan == settings.plan)
+            {
                 Some((_, earlier)) => *earlier = earlier.plus(used),
                 None => record.former_plans.push((settings.plan.clone(), used)),
             }
@@ -139,9 +146,14 @@ impl Account {
         period: Period,
         correct: impl FnOnce(Amounts) -> Amounts,
     ) {
-        let mut former = self.periods.get_mut(period).into_iter().flat_map(|record| &mut record.former_plans);
-        if let Some((_, used)) = former.find(|(own, _)| **own == *plan) {
-            *used = correct(*used);
+        let former = self.periods.get_mut(period).into_iter().flat_map(|record| &mut record.former_plans);
+        let terms: Vec<_> = former.filter(|(own, _)| **own == *plan).map(|(_, used)| used).collect();
+        // The latest term of the plan takes the difference, and earlier terms the rest of a larger reduction.
+        let (mut left, count) =
+            (correct(terms.iter().fold(Amounts::default(), |sum, used| sum.plus(**used))), terms.len());
+        for (position, used) in (1..).zip(terms) {
+            *used = if position == count { left } else { used.at_most(left) };
+            left = left.minus(*used);
         }
     }
 

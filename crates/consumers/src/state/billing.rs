@@ -25,15 +25,22 @@ impl Catalog {
         self.ledger.lifetimes.insert(consumer, Lifetime { first, ..Lifetime::UNLIMITED });
     }
 
-    /// Saves the current settings of `consumer` before they change. `revision` is that of the change.
-    pub(super) fn save_settings(&mut self, consumer: &Consumer, next_plan: &str, hour: Hour, revision: u64) {
+    /// Saves the current settings of `consumer` before they change. `revision` is that of the change. `keeps_order` is set since format 9.
+    pub(super) fn save_settings(
+        &mut self,
+        consumer: &Consumer,
+        next_plan: &str,
+        hour: Hour,
+        revision: u64,
+        keeps_order: bool,
+    ) {
         let hour = self.ledger.effective_hour(consumer.id, hour);
         let settings = Arc::new(self.billing_settings(consumer));
         let totals = PeriodUnit::ALL.map(|unit| self.amounts_used(consumer.id, hour.period(unit)));
         self.ledger.change_account(consumer.id, |account| {
             account.save_settings(hour, &settings);
             if *settings.plan != *next_plan {
-                account.leave_plan(&settings, totals, revision);
+                account.leave_plan(&settings, totals, revision, keeps_order);
             }
         });
     }

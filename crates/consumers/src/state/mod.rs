@@ -311,7 +311,7 @@ impl ConsumerState {
         } else if self.has_ledger
             && (consumer.plan != previous.plan || consumer.metadata != previous.metadata)
         {
-            self.catalog.save_settings(&previous, &consumer.plan, hour, self.revision);
+            self.catalog.save_settings(&previous, &consumer.plan, hour, self.revision, self.has_transitions);
             if self.has_transitions && consumer.plan != previous.plan {
                 self.catalog.ledger.transitions.record_plan_change(
                     consumer.id,
@@ -358,7 +358,7 @@ impl ConsumerState {
         if self.catalog.ledger.own_quota(consumer.id) == quota {
             return Ok(());
         }
-        self.catalog.save_settings(&consumer, &consumer.plan, hour, self.revision);
+        self.catalog.save_settings(&consumer, &consumer.plan, hour, self.revision, self.has_transitions);
         if self.has_transitions {
             self.catalog.adjust_to_own_quota(&consumer, quota, hour);
         }

@@ -8,7 +8,7 @@ use super::{
     catalog::Catalog,
     consumer::{Consumer, ConsumerId},
     overage_records::{RequestsAndTokens, pairwise},
-    plan_terms::{limits, overage_of_terms},
+    plan_terms::{limits, overage_by_plan},
 };
 use crate::period::{Hour, Period, PeriodUnit};
 
@@ -35,7 +35,12 @@ impl Catalog {
                 total = pairwise(total, unrecorded, u64::saturating_add);
             }
         }
-        total
+        if total == [0; 2] {
+            return total;
+        }
+        // A credit under a monthly plan does not reach the days before the consumer moved to that plan.
+        let used = self.statement(consumer, period).by_plan.into_iter().find(|(own, _)| **own == *plan);
+        pairwise(total, used.map(|(_, used)| used.requests_and_tokens()).unwrap_or_default(), u64::min)
     }
 
     /// Returns the retained periods from `first` to before `end` in which a consumer had usage.
@@ -74,18 +79,14 @@ impl Catalog {
         quota_at_end_of: &impl Fn(&str, Period) -> Option<PlanQuota>,
     ) -> RequestsAndTokens {
         let adjustment = self.ledger.additions.overage.adjustment(consumer.id, period);
-        let retained = adjustment.retained_for(plan);
-        if quota_at_end_of(plan, period).is_none_or(|quota| quota.unit != period.unit) {
-            return retained;
+        let has_quota = quota_at_end_of(plan, period).is_some_and(|quota| quota.unit == period.unit);
+        if !has_quota && adjustment.ended_quota_of(plan).is_none() {
+            return [0; 2];
         }
         let settings = self.statement(consumer, period).settings;
         let terms = self.terms(consumer.id, &settings.plan, period);
         let limits = |plan: &str| limits(quota_at_end_of(plan, period), settings.quota, period.unit);
-        // A consumer that has returned to a plan has two terms with it.
-        let by_term = terms.iter().zip(overage_of_terms(&terms, limits, adjustment.covered));
-        by_term
-            .filter(|((name, _), _)| **name == *plan)
-            .fold(retained, |sum, (_, own)| pairwise(sum, own, u64::saturating_add))
+        overage_by_plan(&terms, limits, &adjustment).remove(plan).unwrap_or_default()
     }
 
     /// Returns the usage under each plan that a consumer had in `period`, in order.

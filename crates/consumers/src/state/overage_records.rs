@@ -33,8 +33,7 @@ pub(super) struct OverageRecords {
 pub(super) struct Adjustment {
     /// The usage up to which there is no overage, whatever the quota is now.
     pub(super) covered: RequestsAndTokens,
-    /// The overage under plans that were removed, or whose periods now have another length.
-    pub(super) retained: Vec<(Arc<str>, RequestsAndTokens)>,
+    pub(super) ended_quotas: Vec<EndedQuota>,
     pub(super) last_raise: Option<Raise>,
 }
 
@@ -47,10 +46,18 @@ pub(super) struct Raise {
     pub(super) forgiven: RequestsAndTokens,
 }
 
+/// The last quota of a plan that was removed, or whose periods now have another length.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EndedQuota {
+    pub(super) plan: Arc<str>,
+    pub(super) limits: RequestsAndTokens,
+    /// The plan's overage at that time, which later requests do not increase.
+    pub(super) overage_max: RequestsAndTokens,
+}
+
 impl Adjustment {
-    pub(super) fn retained_for(&self, plan: &str) -> RequestsAndTokens {
-        let own = self.retained.iter().filter(|(name, _)| **name == *plan);
-        own.fold([0; 2], |sum, (_, overage)| pairwise(sum, *overage, u64::saturating_add))
+    pub(super) fn ended_quota_of(&self, plan: &str) -> Option<&EndedQuota> {
+        self.ended_quotas.iter().find(|ended| *ended.plan == *plan)
     }
 }
 
@@ -114,7 +121,7 @@ impl OverageRecords {
     /// place of the credited ones.
     pub(super) fn limit_adjustment(&mut self, consumer: ConsumerId, period: Period, used: RequestsAndTokens) {
         let mut adjustment = self.adjustment(consumer, period);
-        let retained = adjustment.retained.iter_mut().map(|(_, overage)| overage);
+        let retained = adjustment.ended_quotas.iter_mut().map(|ended| &mut ended.overage_max);
         let forgiven = adjustment.last_raise.iter_mut().map(|raise| &mut raise.forgiven);
         for amount in retained.chain(forgiven).chain([&mut adjustment.covered]) {
             *amount = pairwise(*amount, used, u64::min);

@@ -1,8 +1,12 @@
 //! Divides the overage of a period among the plans that a consumer had in it.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use super::{amounts::Amounts, calendar::PlanQuota, overage_records::RequestsAndTokens};
+use super::{
+    amounts::Amounts,
+    calendar::PlanQuota,
+    overage_records::{Adjustment, RequestsAndTokens},
+};
 use crate::period::PeriodUnit;
 
 /// Returns the limits of a consumer in periods of the length `unit`, where `u64::MAX` stands for no limit. Returns `None` if the plan
@@ -16,20 +20,26 @@ pub(super) fn limits(
     Some([own_quota.or(plan.requests), plan.tokens].map(|limit| limit.unwrap_or(u64::MAX)))
 }
 
-/// Returns the overage of each term. The period's usage up to `covered` is never overage.
-pub(super) fn overage_of_terms(
-    terms: &[(Arc<str>, Amounts)],
+/// Returns the overage under each plan among `terms`.
+pub(super) fn overage_by_plan<'a>(
+    terms: &'a [(Arc<str>, Amounts)],
     limits_of: impl Fn(&str) -> Option<RequestsAndTokens>,
-    covered: RequestsAndTokens,
-) -> Vec<RequestsAndTokens> {
-    let [requests, tokens] = [0, 1].map(|index| {
-        let terms = terms.iter().map(|(plan, used)| PlanTerm {
-            used: used.requests_and_tokens()[index],
-            quota: limits_of(plan).map(|limits| limits[index].max(covered[index])),
+    adjustment: &Adjustment,
+) -> BTreeMap<&'a str, RequestsAndTokens> {
+    let mut by_plan = BTreeMap::<&str, RequestsAndTokens>::new();
+    for index in 0..2 {
+        let with_quotas = terms.iter().map(|(plan, used)| {
+            let limits = limits_of(plan).or_else(|| Some(adjustment.ended_quota_of(plan)?.limits));
+            let quota = limits.map(|limits| limits[index].max(adjustment.covered[index]));
+            PlanTerm { used: used.requests_and_tokens()[index], quota }
         });
-        overage_by_term(&terms.collect::<Vec<_>>())
-    });
-    requests.into_iter().zip(tokens).map(RequestsAndTokens::from).collect()
+        for ((plan, _), overage) in terms.iter().zip(overage_by_term(&with_quotas.collect::<Vec<_>>())) {
+            let ended = adjustment.ended_quota_of(plan).filter(|_| limits_of(plan).is_none());
+            let sum = &mut by_plan.entry(plan).or_default()[index];
+            *sum = sum.saturating_add(overage).min(ended.map_or(u64::MAX, |ended| ended.overage_max[index]));
+        }
+    }
+    by_plan
 }
 
 /// A time in which a consumer had one plan.

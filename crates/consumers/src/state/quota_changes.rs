@@ -10,8 +10,8 @@ use super::{
     calendar::PlanQuotas,
     catalog::Catalog,
     consumer::Consumer,
-    overage_records::{Adjustment, Raise, RequestsAndTokens, pairwise},
-    plan_terms::{limits, overage_of_terms},
+    overage_records::{Adjustment, EndedQuota, Raise, RequestsAndTokens, pairwise},
+    plan_terms::{limits, overage_by_plan},
 };
 use crate::period::{Hour, PeriodUnit};
 
@@ -71,14 +71,21 @@ fn adjusted(
     hour: Hour,
     [old, new]: [&impl Fn(&str) -> Option<RequestsAndTokens>; 2],
 ) -> Adjustment {
-    let by_term =
-        terms.iter().map(|(plan, _)| Arc::clone(plan)).zip(overage_of_terms(terms, old, adjustment.covered));
-    let (remaining, ended): (Vec<_>, Vec<_>) = by_term.partition(|(plan, _)| new(plan).is_some());
-    adjustment.retained.extend(ended.into_iter().filter(|(_, overage)| *overage != [0; 2]));
+    let by_plan = overage_by_plan(terms, old, &adjustment);
+    adjustment.ended_quotas.retain(|ended| new(&ended.plan).is_none());
+    for (plan, _) in terms.iter().filter(|(plan, used)| *used != Amounts::default() && new(plan).is_none()) {
+        if let Some(limits) = old(plan).filter(|_| adjustment.ended_quota_of(plan).is_none()) {
+            let overage_max = by_plan.get(&**plan).copied().unwrap_or_default();
+            adjustment.ended_quotas.push(EndedQuota { plan: Arc::clone(plan), limits, overage_max });
+        }
+    }
 
-    let overage_with = |covered| sum(overage_of_terms(terms, new, covered));
-    let (before, after) =
-        (sum(remaining.into_iter().map(|(_, overage)| overage)), overage_with(adjustment.covered));
+    let ended_quotas = adjustment.ended_quotas.clone();
+    let overage_with = |covered| {
+        let candidate = Adjustment { covered, ended_quotas: ended_quotas.clone(), last_raise: None };
+        sum(overage_by_plan(terms, new, &candidate).into_values())
+    };
+    let (before, after) = (sum(by_plan.into_values()), overage_with(adjustment.covered));
     let used = sum(terms.iter().map(|(_, used)| used.requests_and_tokens()));
     let is_recent = |raise: &Raise| hour.previous() <= raise.hour || raise.used == used;
     let recently_forgiven = adjustment.last_raise.filter(is_recent).map_or([0; 2], |raise| raise.forgiven);

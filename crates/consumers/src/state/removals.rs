@@ -53,6 +53,13 @@ pub struct Removals {
 }
 
 impl Removals {
+    /// Returns whether the cluster has deleted a consumer of this name.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_deleted(&self, name: &Arc<str>) -> bool {
+        self.consumers.get(name) == Some(&Restriction::Deleted)
+    }
+
     /// Like [`ConsumerState::apply`], but also remembers a deletion. A consumer or key that a restore has removed is
     /// created with the restriction that it had.
     pub fn apply(

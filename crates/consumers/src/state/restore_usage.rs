@@ -99,7 +99,7 @@ impl Catalog {
             != (&restored.plan, &restored.metadata, quota)
         {
             self.adjust_to_own_quota(current, quota, hour);
-            self.save_settings(current, &restored.plan, hour, revision);
+            self.save_settings(current, &restored.plan, hour, revision, true);
         }
         if current.plan != restored.plan {
             self.ledger.transitions.record_plan_change(current.id, &current.plan, revision);

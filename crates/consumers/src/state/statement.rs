@@ -37,8 +37,15 @@ impl Catalog {
         let earlier = account.and_then(|account| account.settings_at_end_of(period));
         let settings = earlier.cloned().unwrap_or_else(|| self.billing_settings(consumer));
         let used = self.amounts_used(consumer.id, period);
-        let mut by_plan = self.former_plans(consumer.id, period).to_vec();
-        by_plan.retain(|(plan, _)| *plan != settings.plan);
+        let mut by_plan: Vec<(Arc<str>, Amounts)> = Vec::new();
+        for (plan, used) in
+            self.former_plans(consumer.id, period).iter().filter(|(plan, _)| *plan != settings.plan)
+        {
+            match by_plan.iter_mut().find(|(own, _)| own == plan) {
+                Some((_, sum)) => *sum = sum.plus(*used),
+                None => by_plan.push((Arc::clone(plan), *used)),
+            }
+        }
         let remainder = by_plan.iter().fold(used, |remainder, (_, former)| remainder.minus(*former));
         by_plan.push((settings.plan.clone(), remainder));
         let last = self.ledger.lifetime(consumer.id).last;
@@ -51,7 +58,7 @@ impl Catalog {
         }
     }
 
-    /// Returns the usage under each plan that the consumer has left during `period`, in the order in which it first left them.
+    /// Returns the usage under each plan that the consumer has left during `period`, in the order of leaving. A plan can appear several times.
     #[doc(hidden)]
     #[must_use]
     pub fn former_plans(&self, consumer: ConsumerId, period: Period) -> &[(Arc<str>, Amounts)] {

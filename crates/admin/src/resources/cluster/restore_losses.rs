@@ -11,12 +11,13 @@ use gogate_config::{
     access::summarize,
     document::{Document, generated::GeneratedPart},
 };
-use gogate_consumers::{Amounts, Catalog, Hour, PAST_PERIODS_MAX, PeriodUnit, Tally};
+use gogate_consumers::{Amounts, Catalog, Hour, PAST_PERIODS_MAX, PeriodUnit, Removals, Tally};
 use gogate_control::change::{MergeBase, Versions};
 
 /// Copies of what the cluster and the backup have. They share their memory with the originals.
 pub(super) struct RestoreLosses {
     catalogs: [Catalog; 2],
+    removals: Removals,
     documents: (SharedText, Arc<str>),
     instances: Tally,
     sites: Tally,
@@ -55,6 +56,7 @@ impl RestoreLosses {
         }
         Self {
             versions,
+            removals: state.consumer_removals().clone(),
             catalogs: [state.consumers().catalog().clone(), backup.consumers.clone()],
             documents: (
                 MergeBase::of(state).text(),
@@ -79,6 +81,14 @@ impl RestoreLosses {
             (usage, credits) = Default::default();
         }
         let (mut warnings, mut entries) = (Vec::from_iter(self.returning_bans(now)), Vec::new());
+        if restored_usage != RestoredUsage::OfBackup
+            && let Tally { count: count @ 1.., examples } = self.usage_only_in_backup()
+        {
+            warnings.push(format!(
+                "the backup has more usage than the cluster for {}; a restore without --keep-usage recovers it",
+                api::list_examples(count, &examples)
+            ));
+        }
         let texts = [self.documents.0.render(), self.documents.1];
         if !texts[0].is_empty() && texts[0] != texts[1] {
             let versions = Versions::new(texts, None);
@@ -136,7 +146,10 @@ impl RestoreLosses {
         let months =
             (0..=PAST_PERIODS_MAX as u32).map(|ago| self.made_at.period(PeriodUnit::Month).earlier(ago));
         for name in restored.current_and_deleted_after("").map(|consumer| &consumer.name) {
-            if months.clone().any(|month| admitted(restored, name, month) > admitted(live, name, month)) {
+            let is_erased = self.removals.has_deleted(name) && live.deleted_named(name).next().is_none();
+            if !is_erased
+                && months.clone().any(|month| admitted(restored, name, month) > admitted(live, name, month))
+            {
                 lacking.add(|| name.to_string());
             }
         }
