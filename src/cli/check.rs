@@ -3,7 +3,7 @@
 //! Prints every problem found, or a one-line summary if the file is valid.
 
 mod certificates;
-mod file_contents;
+pub(super) mod file_contents;
 
 use std::{
     io::{self, Write},
@@ -311,7 +311,7 @@ routes: [{ name: a, respond: {} }, { name: health, match: { path: /health }, res
             b"policies:
   login: { basic_auth: { users_file: /nowhere/users } }
   pages: { error_pages: { '503': { file: /nowhere/sorry.html } } }
-  present: { jwt: { algorithms: [HS256], secret_file: rustfmt.toml } }
+  present: { jwt: { algorithms: [HS256], secret_file: Cargo.toml } }
 ",
             "f.yaml:2: warning: policies.login.basic_auth.users_file: /nowhere/users: No such file or directory (os error 2) (every node needs its own copy)\n\
              f.yaml:3: warning: policies.pages.error_pages.503.file: /nowhere/sorry.html: No such file or directory (os error 2) (every node needs its own copy)\n\

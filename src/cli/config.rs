@@ -405,6 +405,7 @@ async fn apply(
         warnings.extend(gogate_config::check::with_written_paths(&content, find_auth_bypasses(&document)));
         warnings.extend(gogate_config::check::unused_entries(&content, &document));
         warnings.extend(document_file::short_secret_file_warnings(&document));
+        warnings.extend(super::check::file_contents::warnings(&content));
         warnings.into_iter().for_each(warn);
         let mut missing = change::missing_endpoint_warnings(client, before.as_ref(), &document).await;
         missing.extend(change::registered_address_warnings(client, &document).await);

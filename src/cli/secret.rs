@@ -72,6 +72,11 @@ impl Secret {
             Self::Set { name, file, part, watch } => {
                 let value = read_value(file)?;
                 let value_has_certificate = value.contains("-----BEGIN CERTIFICATE-----");
+                if value.contains("-----BEGIN X509 CRL") {
+                    eprintln!(
+                        "warning: gogate ignores the revocation list in this value, so revoked clients are admitted; replace the CA"
+                    );
+                }
                 let call = Request::new(operations::secrets::SET, [&name])
                     .optional("part", part)
                     .optional("watch", watch.map(|time| format!("{}ms", time.as_millis())))

@@ -1,7 +1,9 @@
 //! Warns about documents in which clients miss the TLS listener that is meant for them.
 
 use crate::{
-    document::{Action, ClientAuth, Document, HostPattern, Listener, Match, PolicyKind, Route, ServerName},
+    document::{
+        Action, ClientAuth, Document, HostPattern, Listener, Match, PolicyKind, Respond, Route, ServerName,
+    },
     problem::Problem,
 };
 
@@ -17,7 +19,9 @@ pub(crate) fn find_routes_without_client_certificates(document: &Document) -> Ve
     };
     let requiring: Vec<_> = listeners.iter().filter(|(_, listener)| requires_any(listener)).collect();
     let warning = |(position, route): (usize, &Route)| {
-        if !route.listeners.is_empty() || matches!(route.action, Action::Redirect(_)) {
+        if !route.listeners.is_empty()
+            || matches!(route.action, Action::Redirect(_) | Action::Respond(Respond { status: 400.., .. }))
+        {
             return None;
         }
         // A route for many hosts is open for a protected host among them, unless that host has a route of its own for all requests.
@@ -71,15 +75,18 @@ pub(crate) fn find_redirect_to_unused_port(document: &Document) -> Option<Proble
     })
 }
 
-/// Finds the entries of `server_names` that require a client certificate for a host without a route, which suggests a typing error.
+/// Finds the entries of `server_names` that require a client certificate for a host without a route of its own. The host is then
+/// misspelt, or its route also serves other names without a certificate.
 /// A document without routes is exempt, because the routes come from other parts or from containers then.
 pub(crate) fn find_protections_of_unused_hosts(document: &Document) -> Vec<Problem> {
     let is_used = |host: &HostPattern| {
         let mut routed = document.routes.iter().map(|route| &route.matches.host);
-        document.routes.is_empty()
-            || routed.any(|own| own == host || is_below(own, host) || is_below(host, own))
+        document.routes.is_empty() || routed.any(|own| own == host || is_below(own, host))
     };
-    let listeners = document.listeners.iter().filter(|(_, listener)| listener.is_http());
+    let listeners = document
+        .listeners
+        .iter()
+        .filter(|(_, listener)| listener.is_http() && !requires_certificate(listener, &HostPattern::Any));
     let entries =
         listeners.flat_map(|(name, listener)| listener.server_names.iter().map(move |entry| (name, entry)));
     let unused = entries.filter(|(_, entry)| {
@@ -88,8 +95,11 @@ pub(crate) fn find_protections_of_unused_hosts(document: &Document) -> Vec<Probl
     let warning = |(name, entry): (&String, &ServerName)| Problem {
         path: format!("listeners.{name}.server_names"),
         ..Problem::general(
-            format!("`{}` requires a client certificate, but no route has this host", entry.host),
-            Some("check the spelling of the host".into()),
+            format!(
+                "`{}` requires a client certificate, but no route has this host; a route for more hosts is served without a certificate under its other names",
+                entry.host
+            ),
+            Some("check the spelling, or give the protected route this host".into()),
         )
     };
     unused.map(warning).collect()
@@ -144,7 +154,8 @@ fn redirects_to_https(document: &Document, listener: &Listener, route: &Route) -
     let host = route.matches.host.to_string();
     let mut automatic = document.listeners.values().filter_map(|listener| listener.tls.as_ref());
     listener.tls.is_none()
-        && (policies.any(|policy| policy.kinds.contains(&PolicyKind::HttpsOnly))
+        // `https_only` admits the plain requests of a trusted proxy that has terminated TLS.
+        && (document.trusted_proxies.is_empty() && policies.any(|policy| policy.kinds.contains(&PolicyKind::HttpsOnly))
             || automatic.any(|tls| tls.hosts().contains(&host)))
 }
 
@@ -197,13 +208,30 @@ routes: [{{ name: admin, service: '127.0.0.1:9000', {route} }}]"
             "address: '0.0.0.0:443', tls: {{ certificates: [own] }}, server_names: {{ admn.test: {{ {CLIENT_AUTH} }} }}"
         );
         for (route, expected) in
-            [("match: { host: admin.test }", 1), ("match: { host: admn.test }", 0), ("", 0)]
+            [("match: { host: admin.test }", 1), ("match: { host: admn.test }", 0), ("", 1)]
         {
             assert_eq!(
                 count_warnings("0.0.0.0:80", &secure, route, "no route has this host"),
                 expected,
                 "{route}"
             );
+        }
+    }
+
+    #[test]
+    fn https_only_does_not_replace_a_client_certificate_behind_a_trusted_proxy() {
+        let secure = format!("address: '0.0.0.0:443', tls: {{ certificates: [own], {CLIENT_AUTH} }}");
+        let route = "policies: [encrypted] }]\ntrusted_proxies: [{ address: 10.0.0.0/8";
+        assert_eq!(count_warnings("0.0.0.0:80", &secure, route, "serves the route without one"), 1);
+    }
+
+    #[test]
+    fn a_host_that_does_not_inherit_the_protection_of_its_wildcard_causes_a_warning() {
+        for (own, expected) in [("certificates: [own]", 1), ("client_auth: none", 0)] {
+            let secure = format!(
+                "address: '0.0.0.0:443', tls: {{ certificates: [own] }}, server_names: {{ '*.corp.test': {{ {CLIENT_AUTH} }}, a.corp.test: {{ {own} }} }}"
+            );
+            assert_eq!(count_warnings("0.0.0.0:80", &secure, "", "does not inherit"), expected, "{own}");
         }
     }
 

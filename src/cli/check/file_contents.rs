@@ -9,7 +9,7 @@ use gogate_telemetry::clock::wall_clock_s;
 const WARNINGS_PER_FILE_MAX: usize = 5;
 
 /// Files that cannot be read are skipped, because another check reports them.
-pub(super) fn warnings(text: &str) -> Vec<Problem> {
+pub(in crate::cli) fn warnings(text: &str) -> Vec<Problem> {
     let mut warnings = Vec::new();
     for key in gogate_config::check::files(text) {
         let name = key

@@ -171,7 +171,12 @@ function showLoginFailure(error) {
 }
 
 async function logOutEverywhere() {
-  const providerPage = await endSession();
+  let providerPage = null;
+  try {
+    providerPage = await endSession();
+  } catch (error) {
+    if (!confirm(`The session could not be ended (${error.message}), so it stays valid until it expires. Discard the token anyway?`)) return;
+  }
   logOutOtherTabs();
   logOut(providerPage);
 }

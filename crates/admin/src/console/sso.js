@@ -27,10 +27,12 @@ export async function finishLogin() {
   keep('logout URL', session.logout_url);
 }
 
-/** Ends the session on all nodes. Returns the provider's logout page, if there is one. */
+/** Ends the session on all nodes. Returns the provider's logout page, if there is one. Throws if the session may still be valid. */
 export async function endSession() {
   if (!token.isSession()) return null;
-  // The tab discards its token even if the node cannot be reached.
-  await sendLogin('/end', { token: token.get() }).catch(() => null);
+  await sendLogin('/end', { token: token.get() }).catch((error) => {
+    // The status 401 means that the session has already ended.
+    if (error.status !== 401) throw error;
+  });
   return recall('logout URL');
 }

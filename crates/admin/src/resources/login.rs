@@ -87,7 +87,13 @@ async fn refresh(request: Request<'_>) -> Result<Response, ApiError> {
     let (login, token) = read_token(request).await?;
     let mut session = login.open_session(token.as_bytes())?;
     if session.expires_ms() <= wall_clock_ms() {
-        session = login.sessions.refresh(&login.party, session).await.ok_or_else(session_ended_error)?;
+        session = login.sessions.refresh(&login.party, session).await.ok_or_else(|| {
+            if login.party.is_provider_unavailable() {
+                ApiError::Unavailable("the single sign-on provider is unavailable; try again".into())
+            } else {
+                session_ended_error()
+            }
+        })?;
     }
     session_response(login, &session, None)
 }

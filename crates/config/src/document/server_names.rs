@@ -1,7 +1,7 @@
 //! The `server_names` of a listener, which select TLS settings and a destination by SNI.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     net::IpAddr,
     path::PathBuf,
 };
@@ -106,7 +106,32 @@ pub(super) fn parse_server_names(
         }
         Some(ServerName { host, tls, split, isolated })
     };
-    sni_entries(field, "a mapping from host names to settings").into_iter().filter_map(parse).collect()
+    let entries = sni_entries(field, "a mapping from host names to settings");
+    let names: Vec<ServerName> = entries.iter().cloned().filter_map(parse).collect();
+    warn_of_uninherited_client_auth(&entries, &names);
+    names
+}
+
+/// An entry takes its defaults from the listener, which is easily mistaken for the wildcard above the entry.
+fn warn_of_uninherited_client_auth(entries: &[(HostPattern, Field<'_>)], names: &[ServerName]) {
+    let requiring = names
+        .iter()
+        .filter(|name| name.tls.as_ref().is_some_and(|tls| tls.client_auth == ClientAuth::Required));
+    let requiring: HashSet<&HostPattern> = requiring.map(|name| &name.host).collect();
+    for (host, field) in entries
+        .iter()
+        .filter(|(host, field)| !requiring.contains(host) && field.child("client_auth").is_none())
+    {
+        let HostPattern::Exact(name) = host else { continue };
+        let mut wildcards =
+            name.match_indices('.').map(|(dot, _)| HostPattern::Wildcard(name[dot + 1..].to_owned()));
+        if let Some(wildcard) = wildcards.find(|wildcard| requiring.contains(wildcard)) {
+            field.warning(
+                format!("this host does not inherit `client_auth` from `{wildcard}`, and needs no client certificate"),
+                Some("repeat `client_auth` and `client_ca_file`, or write client_auth: none".into()),
+            );
+        }
+    }
 }
 
 /// Applies the listener's defaults. Returns `None` if the entry does not terminate TLS.

@@ -2,7 +2,13 @@
 //!
 //! This module does not know how pending logins and sessions are stored, so routes and the admin API share it.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -73,6 +79,8 @@ pub struct RelyingParty {
     /// The beginning of every `state`, by which a callback finds its policy.
     pub(super) state_prefix: String,
     logins: Semaphore,
+    /// When a refresh has last failed in a way that allows another attempt.
+    temporary_failure_ms: AtomicU64,
 }
 
 /// A login that waits for the provider's response. Only the browser that began the login has this value.
@@ -139,6 +147,7 @@ impl RelyingParty {
             session_scope: scope.hash(),
             forwarded: scope.forwarded,
             state_prefix,
+            temporary_failure_ms: AtomicU64::new(0),
             logins: Semaphore::new(CONCURRENT_LOGINS_MAX),
         })
     }
@@ -289,7 +298,12 @@ impl RelyingParty {
 
     /// Exchanges the session's refresh token. The caller must ensure that this happens once for each generation.
     pub async fn refresh(&self, session: &Session) -> Result<Session, RefreshError> {
-        let failure = |error: LoginError, recovery| RefreshError { cause: error.cause, recovery };
+        let failure = |error: LoginError, recovery| {
+            if !matches!(recovery, RefreshRecovery::None) {
+                self.temporary_failure_ms.store(wall_clock_ms(), Relaxed);
+            }
+            RefreshError { cause: error.cause, recovery }
+        };
         let discovery =
             self.provider.discovery().await.map_err(|error| failure(error, RefreshRecovery::SameToken))?;
         let grant = ("grant_type", "refresh_token");
@@ -317,6 +331,14 @@ impl RelyingParty {
             };
             failure(error, recovery)
         })
+    }
+
+    /// Returns whether a refresh has just failed because of the provider, so that a failed refresh need not mean that its session has ended.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_provider_unavailable(&self) -> bool {
+        const MEMORY_MS: u64 = 5_000;
+        wall_clock_ms() < self.temporary_failure_ms.load(Relaxed) + MEMORY_MS
     }
 
     /// Builds the next generation of a session. It takes over no claim, because any may have been withdrawn.
