@@ -437,7 +437,14 @@ fn validate_outcome(output: &Translation, name: &str, outcome: &RouteOutcome) ->
     let (route, _) = route_spec(name, &outcome, &mut fragment.policies);
     let policies = || fragment.policies.values();
     // Services were validated when they were declared, so only their names are needed here.
-    let services = policies().filter_map(|policy| policy.forward_auth.as_ref()?.service.clone());
+    let services = policies()
+        .flat_map(|policy| {
+            [
+                policy.forward_auth.as_ref().map(|own| &own.service),
+                policy.error_service.as_ref().map(|own| &own.service),
+            ]
+        })
+        .filter_map(|service| service?.clone());
     fragment.services =
         services.chain(route.service.clone()).map(|name| (name, ServiceSpec::default())).collect();
     // The validity of `files` depends on the protocol of its service.

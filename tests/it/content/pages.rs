@@ -21,6 +21,7 @@ const SITE: &[(&str, &str)] = &[
     ("app/index.html", "application"),
     ("app/main.js", "script"),
     ("model.Gcode", "G28"),
+    ("_worker.js/env.mjs", "secret"),
     (
         "_redirects",
         "/old/* /blog/:splat#top 302\n/app/* /app/index.html 200\n/gone /404.html 410\n/rules /_headers 200\n",
@@ -57,6 +58,7 @@ fn sites_and_directories_are_served_as_their_generators_expect() {
             ("/nothing", "404 missing"),
             ("/de/a/b", "404 fehlt"),
             ("/.env", "404 missing"),
+            ("/_worker.js/env.mjs", "404 missing"),
             ("/_redirects", "404 missing"),
             ("/%5Fheaders", "404 missing"),
             ("/rules", "404 missing"),

@@ -16,7 +16,7 @@ const KEY_VARIABLES: &str = "scheme host http_host proxy_host server_name server
     is_args args query_string";
 /// The variables of `proxy_no_cache` and `proxy_cache_bypass` that need no translation, because gogate handles
 /// such requests itself or because they only let a client force a refresh.
-const BYPASS_VARIABLES: &str = "http_upgrade http_authorization http_pragma http_cache_control";
+const BYPASS_VARIABLES: &str = "http_upgrade http_pragma http_cache_control";
 /// The arguments of `proxy_cache_use_stale` that correspond to `stale_if_error`.
 const ERROR_CONDITIONS: &str = "error timeout invalid_header http_500 http_502 http_503 http_504";
 /// nginx's default for the `inactive` argument of `proxy_cache_path`.
@@ -25,7 +25,7 @@ const DEFAULT_INACTIVE_TIME: &str = "10m";
 const UNSUPPORTED_RULE_HINT: &str =
     "responses are not cached: let the service send `Vary` or `Cache-Control: private`, then add `cache`";
 const CACHE_ADVICE: &str = "Cache: responses are stored in memory (`cache.memory` in the node file). `ttl` also applies to 404, \
-    but not to requests with cookies or credentials.";
+    but not to requests with cookies or credentials, even if the route adds them. `X-Accel-Expires` is ignored: send `Cache-Control`.";
 
 impl<'a> NginxTranslator<'a> {
     pub(super) fn cache_policy(&mut self, scope: &Scope<'a>) -> Option<Policy> {

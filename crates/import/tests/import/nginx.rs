@@ -20,9 +20,12 @@ fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
     assert_translation(Format::Nginx, &config(rules), &["ignore_query: [\"*\"]", "lock_timeout: 20s"]);
     assert_translation(Format::Nginx, &config("proxy_cache_key $host$uri$is_args$args;"), &["cache: {}"]);
     assert_translation(Format::Nginx, &config("proxy_cache off;"), &["!cache: {"]);
-    for rule in
-        ["proxy_cache_key $request_uri$cookie_user;", "proxy_no_cache $arg_preview;", "proxy_no_cache 1;"]
-    {
+    for rule in [
+        "proxy_cache_key $request_uri$cookie_user;",
+        "proxy_no_cache $arg_preview;",
+        "proxy_no_cache 1;",
+        "proxy_no_cache $http_authorization;",
+    ] {
         assert_translation(Format::Nginx, &config(rule), &["!cache: {", "responses are not cached"]);
     }
 }

@@ -281,3 +281,17 @@ fn an_untranslated_block_or_a_repeated_directive_gets_one_note() {
     let expected = ["location (with its auth_basic, if, return)", "!translated: return", "!secret"];
     assert_translation(Format::Nginx, &text, &expected);
 }
+
+#[test]
+fn an_errors_middleware_can_name_another_service() {
+    let text = "services:
+  app: { expose: [81], labels: ['traefik.http.routers.r.rule=Host(`a.test`)', traefik.http.routers.r.middlewares=e] }
+  pages:
+    labels:
+      - traefik.http.routers.p.rule=Host(`e.test`)
+      - traefik.http.middlewares.e.errors.status=500-599
+      - traefik.http.middlewares.e.errors.service=pages
+      - traefik.http.services.pages.loadbalancer.server.port=82
+";
+    assert_translation(Format::Compose, text, &["error_service", "!status: 503"]);
+}

@@ -14,6 +14,8 @@ pub(crate) const URL_BYTES_MAX: usize = 4096;
 const TAG_BYTES_MAX: usize = 1024;
 /// The characters that every client percent-encodes, in addition to those outside ASCII.
 const ENCODED_CHARACTERS: &AsciiSet = &CONTROLS.add(b' ');
+/// The characters that the gateway encodes in the query of a request.
+const ENCODED_IN_QUERY: &AsciiSet = &ENCODED_CHARACTERS.add(b'"').add(b'<').add(b'>');
 
 /// Selects cached responses. Purges are replicated as JSON, so the names of the variants must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,8 +92,10 @@ fn parse_url(text: &str) -> Result<String, String> {
     if !(is_host && (is_https || scheme.eq_ignore_ascii_case("http"))) {
         return Err(SYNTAX_ERROR.to_owned());
     }
-    let target = utf8_percent_encode(target.strip_prefix('/').unwrap_or(target), ENCODED_CHARACTERS);
-    let mut key = url_key(is_https, authority, &format!("/{target}"), None);
+    let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
+    let path = utf8_percent_encode(path.strip_prefix('/').unwrap_or(path), ENCODED_CHARACTERS);
+    let query = utf8_percent_encode(query, ENCODED_IN_QUERY);
+    let mut key = url_key(is_https, authority, &format!("/{path}{query}"), None);
     normalize_escapes(&mut key);
     if key.len() > URL_BYTES_MAX {
         return Err(format!("the URL is longer than {URL_BYTES_MAX} bytes, and such URLs are not cached"));

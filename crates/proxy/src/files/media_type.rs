@@ -31,7 +31,9 @@ pub(super) fn starts_with_utf_8(file: &File) -> bool {
     let mut start = vec![0; CHECKED_BYTES];
     let length = file.read_at(&mut start, 0).unwrap_or(0);
     // The last character may continue after the checked bytes.
-    str::from_utf8(&start[..length]).err().is_none_or(|error| error.error_len().is_none())
+    str::from_utf8(&start[..length])
+        .err()
+        .is_none_or(|error| error.error_len().is_none() && length == CHECKED_BYTES)
 }
 
 fn built_in(extension: &[u8]) -> &'static str {

@@ -21,7 +21,7 @@ use super::{
     names::{OtherNames, PRECOMPRESSED},
     php,
     representation::{Loader, Representation},
-    rules::{PageRules, RULE_FILES, RulesCache},
+    rules::{PageRules, RULE_FILES, RulesCache, SERVER_FILES},
     tree::{FileTree, TreeEntry, TreeFile, join},
 };
 use crate::{policy::accept_encoding_quality, upstream::fastcgi::variables::Script};
@@ -157,7 +157,9 @@ impl FileRoute {
 
     /// The comparison ignores case, because the file system of a directory may do so.
     fn is_hidden(&self, path: &[u8]) -> bool {
-        self.settings.pages && RULE_FILES.iter().any(|file| path.eq_ignore_ascii_case(file.as_bytes()))
+        let top = || path.split(|byte| *byte == b'/').next().unwrap_or_default();
+        self.settings.pages
+            && RULE_FILES.iter().chain(&SERVER_FILES).any(|file| top().eq_ignore_ascii_case(file.as_bytes()))
     }
 
     /// Looks up a path that may stand for an HTML file. `/a` prefers `a.html` to `a/index.html`, and `/a/` the reverse.

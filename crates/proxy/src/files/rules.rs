@@ -17,6 +17,8 @@ use super::{
 };
 
 pub(super) const RULE_FILES: [&str; 2] = [REDIRECTS_FILE, HEADERS_FILE];
+/// The server code and the settings that Cloudflare Pages and Netlify never serve, and that may therefore contain secrets.
+pub(super) const SERVER_FILES: [&str; 3] = ["_worker.js", "_routes.json", "netlify.toml"];
 
 #[derive(Debug, Default)]
 pub(super) struct PageRules {

@@ -28,7 +28,9 @@ fn ignored_parameters_reach_the_service_but_do_not_separate_responses() {
 fn a_purge_finds_a_url_as_clients_request_it() {
     let rewrite = "replace_path: { regex: '^/(.*)$', with: /index.php, query: 'id=$1' }";
     let site = CachedSite::start(&format!("cache: {{ ignore_query: ['utm_*'] }}, {rewrite}"));
-    for (requested, purged) in [("/7", "/7"), ("/8?utm_a=1", "/8"), ("/9?size=2", "/9?utm_b=1&size=2")] {
+    for (requested, purged) in
+        [("/7", "/7"), ("/8?utm_a=1", "/8"), ("/9?size=2", "/9?utm_b=1&size=2"), ("/6?q=\"a\"", "/6?q=\"a\"")]
+    {
         site.prime(requested, "", FRESH);
         assert_eq!(site.get(requested, "").text(), "old");
         site.gateway.proxy.purge_cache(&[Purge::url(&format!("http://shop.test{purged}")).unwrap()]);
