@@ -43,7 +43,7 @@ use crate::{
     raft::{LogGrowth, LogLimits, LogSpace, RaftHandle, RaftLog, Replica, StateMachineAdapter},
     replicated_state::Subscriptions,
     state::State,
-    storage::{DataDir, Formats, RenewableLog, Snapshots, clone_marker},
+    storage::{DataDir, Formats, RenewableLog, Snapshots, marker::Marker},
 };
 
 /// The settings that stay the same when the data directory is reopened.
@@ -180,7 +180,7 @@ pub(crate) async fn open_node(
         committed,
         formats,
         removed: before.map_or_else(|| watch::Sender::new(false), |before| before.removed.clone()),
-        copied: watch::Sender::new(clone_marker::read(&settings.data_dir)),
+        copied: watch::Sender::new(Marker::Clone.read(&settings.data_dir)),
         differences: before.map_or_else(Arc::default, |before| before.differences.clone()),
         member_events: before.map_or_else(Arc::default, |before| before.member_events.clone()),
         is_overtaken: false.into(),

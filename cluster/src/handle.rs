@@ -384,16 +384,17 @@ impl Cluster {
         self.node().group.links.latest_refusal().get()
     }
 
-    /// Returns an explanation if this node has formed an empty cluster of its own, although another cluster counts it as a member.
+    /// Returns an explanation if this node has formed a cluster of its own, although another cluster counts it as a member. A recovered
+    /// cluster has no initial members, and is exempt.
     #[doc(hidden)]
     #[must_use]
     pub fn stray_cluster_problem(&self) -> Option<String> {
         let other = self.node().group.links.foreign_cluster().get()?;
-        let is_empty = self.read(|state| state.documents().current_version() == 0);
-        (is_empty && self.status().members.len() == 1).then(|| {
+        let was_formed_alone = self.inner.node_identity.profile.identity().is_sole_founder;
+        (was_formed_alone && self.status().members.len() == 1).then(|| {
             format!(
                 "this node has formed a new cluster, but the cluster {other} still counts it as a member: stop it, empty its data \
-                 directory, and list the other nodes in `cluster.peers`"
+                 directory, and list the other nodes in `cluster.peers`; or stop the other nodes if you mean to start over"
             )
         })
     }

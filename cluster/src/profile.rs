@@ -49,6 +49,8 @@ pub(crate) struct IdentitySnapshot {
     /// Whether this node was a voter when its address changed. A leader of release 0.4.0 or earlier demotes such
     /// a voter, which must then request promotion again.
     moved_as_voter: bool,
+    /// Whether this node was the only initial member of its cluster.
+    pub(crate) is_sole_founder: bool,
 }
 
 impl NodeProfile {
@@ -97,6 +99,7 @@ impl IdentitySnapshot {
             incarnation: identity.incarnation,
             votes_from: identity.votes_from,
             holds_format: identity.holds_format,
+            is_sole_founder: identity.founders.len() == 1,
             moved_as_voter: identity.moved_as_voter,
         }
     }

@@ -23,7 +23,9 @@ use crate::{
             self, Batch, CodecError, EntryRecord, LogPosition, MembershipRecord, NodeRecord, PayloadRecord,
             SnapshotRecord,
         },
-        is_catching_up, new_uuid,
+        is_catching_up,
+        marker::Marker,
+        new_uuid,
     },
 };
 
@@ -163,6 +165,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     dir.log.barrier()?;
     // The recovered state is the new cluster's state, even if this node never caught up with the old cluster.
     dir.mark_caught_up()?;
+    Marker::Removed.remove(data_dir)?;
     Ok(survivor)
 }
 

@@ -508,7 +508,8 @@ fn backup_table(summary: &Value) -> Table {
 fn recover(output: Format, data_dir: &Path, confirm: Option<&str>) -> Result<(), CliError> {
     let (cluster, described) = offline::survivor(data_dir).map_err(CliError::Failed)?;
     let warning = "What this disk does not hold is lost: acknowledged writes that had not reached this node yet.\n\
-        If one of the others can still be started, start it instead. If not, delete their data folders before you start them again.\n";
+        If one of the others can still be started, start it instead. If not, delete their data folders before you start them again.\n\
+        Their files *.usage, *.batches and *.targets hold usage that is not billed yet: copy those into this data folder first.\n";
     let print_result = |is_recovered: bool, text: &str| {
         report(output, &json!({ "cluster": cluster, "recovered": is_recovered, "message": text }), text)
     };

@@ -4,7 +4,7 @@
 //! requesting the move, also after its own restart, until the operator names it with `gogate cluster add` or a leader
 //! replicates to it.
 
-use crate::{membership::bootstrap::NodeIdentity, node::Node, storage::clone_marker};
+use crate::{membership::bootstrap::NodeIdentity, node::Node, storage::marker::Marker};
 
 /// Records that the member whose data this node has runs as another process. `reason` names its address.
 pub(super) fn mark(node_identity: &NodeIdentity, node: &Node, reason: &str) {
@@ -17,7 +17,7 @@ pub(super) fn mark(node_identity: &NodeIdentity, node: &Node, reason: &str) {
         "{reason}; to make this node the member instead, stop the other one and run `gogate cluster add {address}{flag}`"
     );
     tracing::error!(%reason, "this node takes no part in the cluster, because its data directory is a copy of a running member's");
-    if let Err(error) = clone_marker::create(&node.data_dir, &reason) {
+    if let Err(error) = Marker::Clone.create(&node.data_dir, &reason) {
         tracing::warn!(%error, "cannot save that this node is a copy; after a restart, it may replace the stopped original");
     }
     node.copied.send_replace(Some(reason));
@@ -26,7 +26,7 @@ pub(super) fn mark(node_identity: &NodeIdentity, node: &Node, reason: &str) {
 /// Records that this node is the member, and not a clone.
 pub(super) fn unmark(node: &Node) {
     if node.copied.send_if_modified(|reason| reason.take().is_some())
-        && let Err(error) = clone_marker::remove(&node.data_dir)
+        && let Err(error) = Marker::Clone.remove(&node.data_dir)
     {
         tracing::warn!(%error, "cannot save that this node is no longer a copy");
     }

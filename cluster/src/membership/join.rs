@@ -17,6 +17,7 @@ use crate::{
     platform,
     raft::Membership,
     state::NodeId,
+    storage::marker::Marker,
 };
 
 /// The pause between two requests for promotion to voter.
@@ -33,6 +34,9 @@ const REMOVAL_CHECK_PERIOD: Duration = Duration::from_secs(2);
 pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeIdentity>, node: Arc<Node>) {
     let mut applied = node.replica.applied();
     let mut requested_at = Instant::now();
+    if Marker::Removed.read(&node.data_dir).is_some() {
+        return node.mark_removed();
+    }
     loop {
         if node.replica.read(|state| state.members().is_retired(node.id)) {
             node.mark_removed();
@@ -71,6 +75,11 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
             requested_at = Instant::now();
         }
         if reply.as_ref().is_some_and(|reply| reply.removed) {
+            if let Err(error) =
+                Marker::Removed.create(&node.data_dir, "this node was removed from its cluster\n")
+            {
+                tracing::warn!(%error, "cannot save that this node was removed; after a restart, it may report that it is ready");
+            }
             node.mark_removed();
             return;
         }

@@ -5,6 +5,7 @@
 //! - `format`, which records the newest format in use
 //! - `catching-up`, until the node has caught up with its cluster for the first time
 //! - `clone`, while the directory is known to be a copy of a running member's
+//! - `removed`, once a peer has reported that the node was removed
 //! - `log/`, a sled database with the Raft log and the vote
 //! - `snapshots/`, with the latest snapshot of the state
 //!
@@ -13,7 +14,6 @@
 
 mod catch_up_marker;
 mod checked_text;
-pub(crate) mod clone_marker;
 pub mod codec;
 mod data_dir;
 mod disk;
@@ -24,6 +24,7 @@ mod frame;
 mod guard;
 mod identity;
 mod log;
+pub(crate) mod marker;
 mod memory;
 mod os_files;
 mod renewable;

@@ -124,6 +124,11 @@ async fn respond(
             "this node was removed from its cluster: use another node; nothing was done".into(),
         ));
     }
+    if call.needs_current_state()
+        && let Some(problem) = context.cluster.stray_cluster_problem()
+    {
+        return Err(ApiError::Unavailable(format!("{problem}; nothing was done")));
+    }
     if !had_caught_up {
         wait_for_catch_up(context, call, &caller, &received.head).await?;
     }

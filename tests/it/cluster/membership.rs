@@ -417,4 +417,26 @@ fn a_wiped_seed_that_forms_a_cluster_of_its_own_is_not_ready() {
         let is_explained = response.status == 503 && response.text().contains("still counts it as a member");
         if is_explained { Ok(()) } else { Err(response.text()) }
     });
+    assert_eq!(get(cluster.admin(0), "/v1/services").unwrap().status, 503);
+}
+
+#[test]
+fn a_node_that_was_removed_while_it_was_down_remembers_its_removal() {
+    let mut cluster = TestCluster::start(3);
+    let await_removal = |cluster: &TestCluster| {
+        eventually(TIMEOUT, "the node reports its removal", || {
+            let text = get(cluster.admin(2), "/readyz?verbose").map_err(|error| error.to_string())?.text();
+            if text.contains("was removed") { Ok(()) } else { Err(text) }
+        });
+    };
+    cluster.kill(2);
+    eventually(TIMEOUT, "the node is removed", || match cluster.cli(Some(0), &["cluster", "remove", "n3"]) {
+        (Some(0), ..) => Ok(()),
+        (_, _, error) => Err(error),
+    });
+    cluster.start_node(2);
+    await_removal(&cluster);
+    (0..3).for_each(|node| cluster.kill(node));
+    cluster.start_node(2);
+    await_removal(&cluster);
 }

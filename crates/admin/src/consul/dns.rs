@@ -374,6 +374,7 @@ impl ConsulDnsResponder {
             // A removed node's data is no longer updated, and a new node's data is incomplete. SERVFAIL makes the
             // resolver try its next server.
             _ if self.cluster.is_removed() || !self.cluster.is_current() => return Err(RCODE::ServerFailure),
+            _ if self.cluster.stray_cluster_problem().is_some() => return Err(RCODE::ServerFailure),
             QueryName::Nonexistent => return Err(RCODE::NameError),
             QueryName::Parent => return Ok(Vec::new()),
             QueryName::Address(address) => return Ok(vec![(address.to_string(), 0, 0)]),
