@@ -514,3 +514,52 @@ fn a_published_port_stays_routed_after_its_node_dies_until_it_refuses_connection
     expect_instances(&cluster, 0, 1);
     expect_response(&cluster, 0, "shop.test/", "503");
 }
+
+#[test]
+fn a_router_that_the_short_policies_do_not_protect_gets_a_notice() {
+    let (engine, service) = (TestEngine::start("a"), TestService::start("yes"));
+    let cluster = start_cluster(
+        &[&engine],
+        "policies: { office: { ip_allow: [192.0.2.0/24] }, gzip: { compress: {} } }",
+    );
+    let http = |name: &str, middlewares: &str| {
+        format!(
+            "traefik.http.routers.{name}.rule=Host(`{name}.test`)\ntraefik.http.routers.{name}.middlewares={middlewares}@file"
+        )
+    };
+    for (name, router, policies, expected) in [
+        ("other", http("other", "gzip"), "gogate.policies=office", "does not protect router"),
+        ("reverse", http("reverse", "office"), "", "do not protect `gogate.host`"),
+        ("empty", String::new(), "gogate.policies=", "is empty"),
+        (
+            "raw",
+            "traefik.tcp.routers.raw.rule=HostSNI(`*`)".to_owned(),
+            "gogate.policies=office",
+            "TCP and UDP",
+        ),
+    ] {
+        engine.run(container(
+            name,
+            service.address,
+            &format!("gogate.host=new.{name}.test\n{router}\n{policies}"),
+        ));
+        expect_notice(&cluster, name, expected);
+    }
+}
+
+#[test]
+fn a_one_off_container_does_not_take_over_forward_auth() {
+    let (engine, login, app) =
+        (TestEngine::start("a"), TestService::start("login"), TestService::start("app"));
+    let compose = "com.docker.compose.project=shop\ncom.docker.compose.service=auth";
+    let unreachable = SocketAddr::from(([127, 0, 0, 2], login.address.port()));
+    engine.run(container("a-run", unreachable, &format!("{compose}\ncom.docker.compose.oneoff=True")));
+    engine.run(container("auth-1", login.address, compose));
+    let labels = format!(
+        "traefik.http.routers.app.rule=Host(`app.test`)\ntraefik.http.routers.app.middlewares=login\n\
+         traefik.http.middlewares.login.forwardauth.address=http://auth:{}/",
+        login.address.port()
+    );
+    engine.run(container("app", app.address, &labels));
+    expect_response(&start_cluster(&[&engine], ""), 0, "app.test/", "app");
+}

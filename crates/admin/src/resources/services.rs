@@ -4,7 +4,7 @@ mod disabled;
 mod grpc;
 mod http;
 pub(crate) mod instance_sets;
-mod instance_warnings;
+pub(crate) mod instance_warnings;
 pub(crate) mod instances;
 mod page;
 pub(crate) mod registry;

@@ -96,12 +96,11 @@ impl Registry {
         held
     }
 
-    /// Returns an instance of another service that has the address of `instance`, and no TTL.
+    /// Returns an instance that has `address` and no TTL, and does not belong to `service`.
     #[doc(hidden)]
     #[must_use]
-    pub fn neighbour_without_ttl(&self, instance: &Instance) -> Option<&Arc<Instance>> {
-        let mut ids =
-            self.addresses_without_ttl.instance_ids_of_other_services(&instance.address, &instance.name);
+    pub fn neighbour_without_ttl(&self, service: &str, address: &str) -> Option<&Arc<Instance>> {
+        let mut ids = self.addresses_without_ttl.instance_ids_of_other_services(address, service);
         self.get(ids.next()?).filter(|other| other.has_port())
     }
 

@@ -29,7 +29,10 @@ use crate::{
     error::ApiError,
     resources::{
         common::outcome_to_error,
-        services::registry::{OwnedInstance, registration_command},
+        services::{
+            instance_warnings,
+            registry::{OwnedInstance, registration_command},
+        },
     },
     response::{Response, text},
 };
@@ -99,6 +102,7 @@ pub(super) async fn set_maintenance_mode(request: Request<'_>) -> Result<Respons
     let enables = parameters.boolean("enable")?.ok_or_else(missing)?;
     let note = enables.then(|| Arc::from(truncate(&parameters.get("reason").unwrap_or_default())));
     let id = write.authorized_instance_id().await?;
+    write.reject_namesake_of_own_instance(&id)?;
     let subject = format!("{id}: maintenance {}", if enables { "begins" } else { "ends" });
     write.propose(CheckChange::Maintain { id: id.into(), note }, &[u8::from(enables)], subject).await
 }
@@ -245,6 +249,9 @@ impl<'a> WriteRequest<'a> {
             && previous.status() != CheckStatus::Critical
         {
             tracing::warn!(id = %registration.id, old = previous.instance.address, new = registration.address, "a registration replaces a healthy instance of another machine; machines that share a node need different ids");
+        }
+        if previous.is_none() {
+            instance_warnings::log_shared_address(context, &registration);
         }
         let previous = previous
             .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });

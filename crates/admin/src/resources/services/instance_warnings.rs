@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use gogate_cluster::state::Instance;
+use gogate_cluster::state::{Instance, Registration};
 use gogate_config::problem::nearest;
 
 use crate::context::Context;
@@ -16,9 +16,16 @@ pub(crate) fn find(context: &Context, instance: &Instance, registrant: Option<Ip
         unused_service(context, &instance.name),
         foreign_loopback(context, instance, registrant),
         ignored_weight(context, instance),
-        registrant.and_then(|_| shared_address(context, instance)),
+        registrant.and_then(|_| shared_address(context, &instance.name, &instance.address)),
     ];
     warnings.into_iter().flatten().reduce(|all, next| format!("{all}. Also, {next}"))
+}
+
+/// Logs the warning about a shared address for a client of Consul's API, whose responses cannot carry warnings.
+pub(crate) fn log_shared_address(context: &Context, registration: &Registration) {
+    if let Some(problem) = shared_address(context, &registration.name, &registration.address) {
+        tracing::warn!(id = %registration.id, problem, "a new instance has the address of another service's instance");
+    }
 }
 
 /// Returns a warning if the gateway document has services, but none called `name`.
@@ -58,8 +65,9 @@ fn spans_machines<'a>(peers: impl Iterator<Item = &'a str>, registrant: Option<I
 
 /// An instance without a TTL sends no heartbeats, so the cluster cannot know whether it shares a process with the new instance or has
 /// left its address to that instance.
-fn shared_address(context: &Context, instance: &Instance) -> Option<String> {
-    let other = context.cluster.read(|state| state.registry().neighbour_without_ttl(instance).cloned())?;
+fn shared_address(context: &Context, name: &str, address: &str) -> Option<String> {
+    let other =
+        context.cluster.read(|state| state.registry().neighbour_without_ttl(name, address).cloned())?;
     Some(format!(
         "the instance `{}` of `{}` has the same address and no TTL; deregister it if it has stopped, or its requests will reach this instance",
         other.id, other.name

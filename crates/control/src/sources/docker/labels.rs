@@ -461,6 +461,7 @@ impl LabelParser {
         let has_route = ["host", "path", "policies"].iter().any(|key| self.shorthand.contains_key(*key));
         if has_route {
             mixed_style_notices = protect_traefik_routers(&mut labels.routers, &self.shorthand);
+            mixed_style_notices.extend(ineffective_policies_notice(labels, &self.shorthand));
             let service = if self.shorthand.contains_key("port") { own } else { "" };
             // Append `.short` if a Traefik router already has this name. The result is unique, because router
             // names in Traefik labels contain no dot.
@@ -500,6 +501,14 @@ impl LabelParser {
     }
 }
 
+/// Returns a notice if `gogate.policies` is empty, as after an unset variable, or if the container has routers that are not HTTP.
+fn ineffective_policies_notice(labels: &Labels, shorthand: &Options) -> Option<String> {
+    if split_list(shorthand.get("policies")?).is_empty() {
+        return Some("`gogate.policies` is empty, so it protects nothing".to_owned());
+    }
+    labels.has_stream_routers().then(|| "`gogate.policies` does not protect TCP and UDP routers".to_owned())
+}
+
 /// Applies `gogate.policies` to the container's Traefik routers if no `gogate.host` or `gogate.path` gives these policies a route of
 /// their own. Otherwise returns a notice for each router whose protection differs from that route's.
 fn protect_traefik_routers(routers: &mut BTreeMap<String, Router>, shorthand: &Options) -> Vec<String> {
@@ -511,17 +520,16 @@ fn protect_traefik_routers(routers: &mut BTreeMap<String, Router>, shorthand: &O
         }
         return Vec::new();
     }
-    let notice = |(name, router): (&String, &Router)| match (
-        policies.is_empty(),
-        router.middlewares.is_empty(),
-    ) {
-        (true, false) if router.rule.is_empty() => Some(format!(
-            "the middlewares of router `{name}` do not protect `gogate.host` or `gogate.path`; add `gogate.policies`"
-        )),
-        (false, true) => Some(format!(
-            "`gogate.policies` does not protect router `{name}`; add the policies to its middlewares"
-        )),
-        _ => None,
+    let notice = |(name, router): (&String, &Router)| {
+        if policies.is_empty() && !router.middlewares.is_empty() {
+            return Some(format!(
+                "the middlewares of router `{name}` do not protect `gogate.host` or `gogate.path`; add `gogate.policies`"
+            ));
+        }
+        let lacks_policy = policies.iter().any(|policy| !router.middlewares.contains(policy));
+        lacks_policy.then(|| {
+            format!("`gogate.policies` does not protect router `{name}`; add the policies to its middlewares")
+        })
     };
     routers.iter().filter_map(notice).collect()
 }

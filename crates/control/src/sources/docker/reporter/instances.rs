@@ -71,7 +71,13 @@ fn find_by_name<'a>(
     let has_alias =
         |container: &&Container| container.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(host));
     let mut namesakes = containers.filter(|container| has_name(container) || has_alias(container));
-    let best = namesakes.clone().min_by_key(|container| !container.is_healthy)?;
+    // A container of `docker compose run` has the labels of its service, but usually runs another command.
+    let is_one_off = |container: &Container| {
+        container.label("com.docker.compose.oneoff").is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    };
+    let best = namesakes
+        .clone()
+        .min_by_key(|container| (is_one_off(container), !container.is_healthy, container.started_at))?;
     let is_replica = |other: &Container| {
         best.compose_service().is_some() && other.compose_service() == best.compose_service()
     };
