@@ -139,6 +139,9 @@ pub enum ApiError {
     /// The call cannot be served at the moment. Nothing was written.
     #[error("{0}")]
     Unavailable(String),
+    /// The node lacks the memory for the call, now or always. Nothing was changed.
+    #[error("{0}")]
+    OutOfMemory(String),
     /// The gRPC method is unknown.
     #[error(
         "this node does not implement this method; proto/gogate/v1/control.proto of its version lists them"
@@ -228,7 +231,9 @@ impl ApiError {
             Self::Stale { .. } => (StatusCode::PRECONDITION_FAILED, "stale version", "stale"),
             Self::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body too large", "too-large"),
             Self::Invalid(_) => (StatusCode::UNPROCESSABLE_ENTITY, "invalid", "invalid"),
-            Self::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable", "unavailable"),
+            Self::Unavailable(_) | Self::OutOfMemory(_) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "unavailable", "unavailable")
+            }
             Self::NotImplemented => (StatusCode::NOT_IMPLEMENTED, "not implemented", "not-implemented"),
             Self::TooSlow => (StatusCode::GONE, "too slow", "too-slow"),
             Self::Unknown(_) => (StatusCode::GATEWAY_TIMEOUT, "outcome unknown", "unknown-outcome"),
@@ -242,7 +247,11 @@ impl ApiError {
     /// Returns whether the same request can succeed later without anybody's intervention.
     fn can_retry_help(&self) -> bool {
         match self {
-            Self::Unavailable(_) | Self::Unknown(_) | Self::TooManyChanges { .. } | Self::TooSlow => true,
+            Self::Unavailable(_)
+            | Self::OutOfMemory(_)
+            | Self::Unknown(_)
+            | Self::TooManyChanges { .. }
+            | Self::TooSlow => true,
             // Without the states of nodes, the conflict is with a version that is being activated.
             Self::Conflict { nodes, refusals, .. } => {
                 nodes.is_empty()
@@ -256,17 +265,19 @@ impl ApiError {
     /// Serializes the error as problem JSON. `leader` is included if a retry on another node may succeed.
     pub(crate) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
         let (status, title, kind) = self.status_title_and_type();
-        let is_retryable = matches!(self, Self::Unavailable(_) | Self::Unknown(_));
+        let is_retryable = matches!(self, Self::Unavailable(_) | Self::OutOfMemory(_) | Self::Unknown(_));
         json_bytes(&api::Problem {
             r#type: format!("urn:gogate:problem:{kind}"),
             title: title.into(),
             status: status.as_u16(),
             detail: self.to_string(),
             retryable: self.can_retry_help(),
-            refusals: if let Self::Conflict { refusals, .. } = self {
-                refusals.iter().map(to_api_problem).collect()
-            } else {
-                Vec::new()
+            refusals: match self {
+                Self::Conflict { refusals, .. } => refusals.iter().map(to_api_problem).collect(),
+                Self::OutOfMemory(detail) => vec![to_api_problem(
+                    &Problem::general(detail.clone(), None).with_cause(Cause::OutOfMemory),
+                )],
+                _ => Vec::new(),
             },
             leader: leader.filter(|_| is_retryable),
             current: if let Self::Stale { current, .. } = self { Some(*current) } else { None },
@@ -306,7 +317,7 @@ impl ApiError {
             Self::TooManyGuesses { seconds } | Self::TooManyChanges { seconds, .. } => {
                 headers.insert(header::RETRY_AFTER, HeaderValue::from(*seconds));
             }
-            Self::Unavailable(_) => {
+            Self::Unavailable(_) | Self::OutOfMemory(_) => {
                 headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
             }
             _ => {}

@@ -31,7 +31,7 @@ pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
 
 /// Makes room for `bytes`. `failed` begins the error message if they do not fit.
 pub(crate) async fn claim_memory(failed: &str, bytes: usize) -> Result<Claim, ApiError> {
-    Claim::new(bytes).await.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}")))
+    Claim::new(bytes).await.map_err(|error| ApiError::OutOfMemory(format!("{failed}: {error}")))
 }
 
 /// Like [`run_on_blocking_thread`], but fails if the node cannot make room for the `bytes` that `work` allocates.

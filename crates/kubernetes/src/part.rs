@@ -29,7 +29,7 @@ pub use cache::TranslationCache;
 pub(crate) use inherited::InheritedSplits;
 pub use output::Part;
 pub use patch::patch_between;
-pub(crate) use patch::patch_between_parts;
+pub(crate) use patch::{base_for_patch, patch_between_parts};
 pub use rejections::Rejections;
 pub(crate) use route_list::RouteOutcome;
 pub(crate) use secrets::{DEFERRED_SECRET, KeyPair};

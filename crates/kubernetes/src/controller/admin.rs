@@ -92,6 +92,10 @@ impl DocumentRefusal {
         self.all_problems().any(|problem| problem.code.is_some())
     }
 
+    pub fn is_out_of_memory(&self) -> bool {
+        self.all_problems().any(|problem| problem.code.as_deref() == Some("out-of-memory"))
+    }
+
     /// Returns whether the document exceeds a size limit once the gateway has rendered it.
     pub fn is_too_large(&self) -> bool {
         if self.has_codes() {
@@ -179,6 +183,19 @@ impl AdminApi {
     /// Fetches the active document, and returns the names of its shared policies and its other facts on which a translation depends.
     pub async fn active_document(&self) -> Result<(BTreeSet<String>, ActiveDocument), Error> {
         Ok(self.get_yaml("/v1/config").await?.as_ref().map(active_document::read).unwrap_or_default())
+    }
+
+    /// Returns the controller's active part as JSON, and a version at which the part was no newer than that.
+    pub async fn active_part(&self) -> Result<(serde_json::Value, u64), Error> {
+        let version = self.document_version().await?;
+        // The part is extracted here, because a node that lacks memory can still send the whole text.
+        let whole = match self.0.call(&Call::get("/v1/config")).await {
+            Err(Error::Refused { status: 404, .. }) => return Ok((serde_json::Value::Null, version)),
+            reply => reply?.body,
+        };
+        let entries = yaml::text(&whole).and_then(gogate_config::named_parts::Entries::parse);
+        let part = PART_PATH.rsplit('/').next().unwrap_or_default();
+        Ok((entries.map_err(|problem| Error::InvalidResponse(problem.message()))?.json_of(part), version))
     }
 
     /// Returns the splits of the TCP and UDP listeners in the controller's active part.

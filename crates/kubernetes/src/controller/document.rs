@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     part::{
-        InheritedSplits, Part, PartBuilder, Rejections, TranslationCache,
+        InheritedSplits, Part, PartBuilder, Rejections, TranslationCache, base_for_patch,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
         patch_between_parts,
     },
@@ -37,6 +37,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The newest storage format whose keys the translation uses.
 const FORMAT_NEEDED: u64 = 9;
+
+/// A lack of memory that lasts this long is not caused by a peak of traffic.
+const LASTING_SHORTAGE: Duration = Duration::from_secs(60);
 
 type SyncResult<T> = Result<T, Box<dyn std::error::Error>>;
 
@@ -71,6 +74,9 @@ pub(super) struct DocumentSync<'a> {
     gateway: GatewayState,
     /// Is `None` if a later call may have changed the part.
     applied: Option<AppliedPart>,
+    /// The size of the active part, if it has been read during this synchronization because the nodes lack memory.
+    measured_size: Option<Size>,
+    lacks_memory_since: Option<Instant>,
     cache: TranslationCache,
     /// Read once per term, and only if some TCPRoutes or UDPRoutes may not be read.
     inherited: Option<InheritedSplits>,
@@ -97,6 +103,8 @@ impl<'a> DocumentSync<'a> {
             secrets: SecretSync::new(admin, &context.metrics),
             gateway: GatewayState::default(),
             applied: None,
+            measured_size: None,
+            lacks_memory_since: None,
             cache: TranslationCache::default(),
             inherited: None,
             format: 0,
@@ -142,6 +150,7 @@ impl<'a> DocumentSync<'a> {
         } else if self.inherited.is_none() {
             self.inherited = Some(self.admin.stream_splits().await?);
         }
+        self.measured_size = None;
         for _ in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
             let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
@@ -265,6 +274,7 @@ impl<'a> DocumentSync<'a> {
         let (mut patch, mut size_max) = (None, None);
         if let Some(applied) = &self.applied {
             if self.gateway.has_checked_part && applied.part.has_same_document(part) {
+                self.lacks_memory_since = None;
                 return Ok(Some((applied.version, applied.size_max)));
             }
             patch = patch_between_parts(&applied.part, part);
@@ -287,6 +297,10 @@ impl<'a> DocumentSync<'a> {
         };
         let activation = match activation {
             Ok(activation) => activation,
+            Err(refusal) if refusal.is_out_of_memory() => {
+                self.applied = applied;
+                return self.handle_lack_of_memory(part, refusal).await.map(|()| None);
+            }
             Err(refusal) => {
                 if !(refusal.is_too_large() && self.gateway.rejections.shrink(part)) {
                     self.record_refusal(part, &refusal)?;
@@ -296,7 +310,7 @@ impl<'a> DocumentSync<'a> {
             }
         };
         applied.into_iter().for_each(|replaced| self.cache.recycle(replaced.part.document));
-        self.gateway.has_checked_part = true;
+        (self.gateway.has_checked_part, self.lacks_memory_since) = (true, None);
         self.context.metrics.routes.set(routes as i64);
         if activation.changed {
             info!(version = activation.version, routes, elapsed = ?started_at.elapsed(), "applied the document");
@@ -306,6 +320,21 @@ impl<'a> DocumentSync<'a> {
             }
         }
         Ok(Some((activation.version, size_max)))
+    }
+
+    /// Prepares an attempt that needs less memory: first a patch of the active part in place of the whole part, and then a smaller patch.
+    async fn handle_lack_of_memory(&mut self, part: &Part, refusal: DocumentRefusal) -> SyncResult<()> {
+        let is_lasting =
+            self.lacks_memory_since.get_or_insert_with(Instant::now).elapsed() >= LASTING_SHORTAGE;
+        if let Some(active) = self.measured_size {
+            let has_shrunk = self.gateway.rejections.limit_growth(part, active, is_lasting);
+            return if has_shrunk { Ok(()) } else { Err(refusal.detail.into()) };
+        }
+        let (active, version) = self.admin.active_part().await?;
+        let size_max = Size::of_document(&active);
+        self.applied = Some(AppliedPart { part: base_for_patch(&active, part), version, size_max });
+        self.measured_size = Some(size_max);
+        Ok(())
     }
 
     /// Fails if the refusal names none of the document's entries.

@@ -9,7 +9,7 @@ use regex::Regex;
 
 use super::{
     hosts::{Host, Member, is_acme_challenge},
-    model::Ingress,
+    model::{Ingress, Reason},
 };
 use crate::part::values::{exact_path, literal_start, normalize_path, path_prefix};
 
@@ -145,6 +145,9 @@ pub(super) fn locations<'a>(host: &Host<'a>) -> Vec<Location<'a>> {
     } else {
         order_literal_locations(&mut locations);
     }
+    if host.is_shared_by_namespaces() {
+        warn_of_displaced_default_backend(host, &locations);
+    }
     let has_root = locations.iter().any(|location| location.conditions == Ok(MatchSpec::default()));
     if !has_root && !host.members.is_empty() && !host.has_only_solvers() {
         let mut backends =
@@ -161,6 +164,27 @@ pub(super) fn locations<'a>(host: &Host<'a>) -> Vec<Location<'a>> {
         }
     }
     locations
+}
+
+/// Warns both Ingresses if a path of a newer namespace takes all requests that an older Ingress's `defaultBackend` has received.
+fn warn_of_displaced_default_backend(host: &Host<'_>, locations: &[Location<'_>]) {
+    let Some(older) = host.ingresses().find(|ingress| ingress.object.spec.default_backend.is_some()) else {
+        return;
+    };
+    let is_root = |location: &&Location<'_>| {
+        location.conditions == Ok(MatchSpec::default()) || location.matches_all_paths()
+    };
+    let taker = locations.iter().find(is_root).map(|location| host.members[location.member].ingress);
+    if let Some(newer) = taker.filter(|taker| !taker.may_affect(older)) {
+        let message = format!(
+            "Ingress {} receives the requests for `{}` that went to the `defaultBackend` of Ingress {}; give the older Ingress the path `/`",
+            newer.name(),
+            host.name,
+            older.name()
+        );
+        older.warn(Reason::Differs, message.clone());
+        newer.warn(Reason::Differs, message);
+    }
 }
 
 fn literal_match(path: Path<'_>) -> Result<MatchSpec, String> {

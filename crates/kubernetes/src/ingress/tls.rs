@@ -63,6 +63,15 @@ pub(super) fn translate<'a>(
     if !host.is_redirect {
         add_client_auth(builder, host, &mut tls, &mut entry);
     }
+    if source.is_some_and(|source| source.name != host.name && source.owner() != host.owner()) {
+        let message = format!(
+            "the `spec.tls` of a wildcard in another namespace redirects `{}` to HTTPS; add `spec.tls`, or set `ssl-redirect` to false",
+            host.name
+        );
+        host.ingresses()
+            .filter(|own| own.text("ssl-redirect").is_none())
+            .for_each(|own| own.warn(Reason::Differs, message.clone()));
+    }
     if let Some(service) = passthrough_service(builder, host) {
         entry =
             ServerNameSpec { passthrough: Some(true), service: Some(service), ..ServerNameSpec::default() };
@@ -207,7 +216,12 @@ fn add_client_auth<'a>(
                 tls.failures.push((ingress, Denial::annotation("auth-tls-secret", problem)));
             }
             (Err(denial), _) => tls.failures.push((ingress, denial)),
-            (Ok(verification), None) => oldest = verification,
+            (Ok(verification), None) => {
+                if verification.as_ref().is_some_and(|own| own.mode == ClientAuth::Required) {
+                    warn_other_namespaces(host, ingress, "auth-tls-secret", "need a client certificate");
+                }
+                oldest = verification;
+            }
             (Ok(Some(own)), Some(oldest))
                 if (own.mode, &own.authorities) != (oldest.mode, &oldest.authorities) =>
             {
@@ -224,6 +238,25 @@ fn add_client_auth<'a>(
         tls.client_auth = Some(mode);
         entry.client_auth = Some(if mode == ClientAuth::Required { "required" } else { "optional" }.into());
         entry.client_ca_file = Some(ca);
+    }
+}
+
+/// Warns both sides if an annotation of `cause` applies to the paths that other namespaces have on the host.
+fn warn_other_namespaces(host: &Host<'_>, cause: &Ingress<'_>, annotation: &str, effect: &str) {
+    let is_affected = |member: &&Member<'_>| {
+        member.ingress.namespace() != cause.namespace()
+            && !member.is_solver()
+            && member.ingress.raw(annotation).is_none()
+    };
+    for Member { ingress, .. } in host.members.iter().filter(is_affected) {
+        let message = format!(
+            "all HTTPS requests for `{}` {effect}, also those for Ingress {}, because Ingress {} has `{annotation}`",
+            host.name,
+            ingress.name(),
+            cause.name()
+        );
+        ingress.warn(Reason::Differs, message.clone());
+        cause.warn(Reason::Differs, message);
     }
 }
 
@@ -293,6 +326,7 @@ fn passthrough_service(builder: &mut PartBuilder<'_>, host: &Host<'_>) -> Option
     }) {
         format!("passthrough would bypass the access restrictions of Ingress {}", member.ingress.name())
     } else if let Some(backend) = root.or(ingress.object.spec.default_backend.as_ref()) {
+        warn_other_namespaces(host, ingress, "ssl-passthrough", "go to one backend");
         // The route for the same backend reports a failure.
         return backends::add(builder, ingress, backend, ServiceSpec::default()).ok();
     } else {

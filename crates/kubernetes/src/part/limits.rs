@@ -93,7 +93,7 @@ impl<'a> RouteQuota<'a> {
     ) -> Result<(), String> {
         if rejections.is_oversized(object) {
             return Err(format!(
-                "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, and older objects and small \
+                "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, or the gateway's memory, and older objects and small \
                  namespaces take precedence; remove unused hosts and paths, or use prefixes and wildcards",
                 Size::PART_MAX.bytes >> 20,
                 Size::PART_MAX.references
@@ -143,6 +143,22 @@ impl Rejections {
         let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
         self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
+    }
+
+    /// Rejects objects of a part for which the nodes lack the memory, and returns whether there were any. Half of a large growth
+    /// beyond the `active` size is rejected. A small growth displaces served objects, but only if the lack `is_lasting`, because a
+    /// peak of traffic must not remove routes.
+    pub(crate) fn limit_growth(&mut self, part: &Part, active: Size, is_lasting: bool) -> bool {
+        let document = part.complete_document().to_json();
+        let size = Size::of_document(&document);
+        let growth = size.without(active).bytes;
+        (is_lasting || growth > SMALL_NAMESPACE_MAX.bytes)
+            && self.shrink_to(
+                Size { bytes: active.bytes + growth / 2, ..Size::PART_MAX },
+                part,
+                &document,
+                size,
+            )
     }
 
     fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {

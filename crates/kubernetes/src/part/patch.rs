@@ -37,6 +37,44 @@ pub(crate) fn patch_between_parts(old: &Part, new: &Part) -> Option<Value> {
     Some(patch_with(route_changes(&old_routes, &new_routes)?, &old.document, &new.document))
 }
 
+/// Returns a stand-in for the `active` part, from which a patch to `new` or to a subset of `new` can be computed. An entry is a copy
+/// of that in `new` if both are equal, and otherwise empty, so that the patch replaces or removes it.
+pub(crate) fn base_for_patch(active: &Value, new: &Part) -> Part {
+    fn section<T: Clone + Default>(key: &str, [active, new]: [&Value; 2], entries: &Map<T>) -> Map<T> {
+        let stand_in = |(name, entry): (&String, &Value)| {
+            let equal = entries.get(name).filter(|_| new[key][name] == *entry);
+            (name.clone(), equal.cloned().unwrap_or_default())
+        };
+        active[key].as_object().into_iter().flatten().map(stand_in).collect()
+    }
+    let (new_json, spec) = (new.complete_document().to_json(), &new.document);
+    let both = [active, &new_json];
+    let positions: HashMap<_, _> =
+        new.routes.iter().map(|route| route.spec.name.as_deref()).zip(0..).collect();
+    let route = |entry: &Value| {
+        let name = entry["name"].as_str();
+        let equal = positions.get(&name).filter(|position: &&usize| new_json["routes"][**position] == *entry);
+        let empty = || RouteSpec { name: name.map(str::to_owned), ..RouteSpec::default() };
+        equal.map_or_else(
+            || Arc::new(OwnedRoute { spec: empty(), owner: None }),
+            |position| Arc::clone(&new.routes[*position]),
+        )
+    };
+    let document = DocumentSpec {
+        listeners: section("listeners", both, &spec.listeners),
+        certificates: section("certificates", both, &spec.certificates),
+        services: section("services", both, &spec.services),
+        policies: section("policies", both, &spec.policies),
+        budgets: section("budgets", both, &spec.budgets),
+        ..DocumentSpec::default()
+    };
+    Part {
+        document,
+        routes: active["routes"].as_array().into_iter().flatten().map(route).collect(),
+        ..Part::default()
+    }
+}
+
 fn patch_with(
     (routes, before, removed_routes): RouteChanges<'_>,
     old: &DocumentSpec,
@@ -105,6 +143,32 @@ mod tests {
     use rand::{Rng, SeedableRng, rngs::StdRng};
 
     use super::*;
+
+    #[test]
+    fn a_patch_of_the_active_part_has_only_the_differences() {
+        let part = |routes: &[(&str, &str)]| {
+            let route = |(name, service): &(&str, &str)| {
+                let spec = RouteSpec {
+                    name: Some((*name).into()),
+                    service: Some((*service).into()),
+                    ..RouteSpec::default()
+                };
+                Arc::new(OwnedRoute { spec, owner: None })
+            };
+            let services = routes.iter().map(|(_, name)| {
+                (
+                    (*name).to_owned(),
+                    gogate_config::spec::ServiceSpec { protocol: Some("h2c".into()), ..Default::default() },
+                )
+            });
+            let document = DocumentSpec { services: services.collect(), ..DocumentSpec::default() };
+            Part { document, routes: routes.iter().map(route).collect(), ..Part::default() }
+        };
+        let old = part(&[("same", "a"), ("changed", "b"), ("removed", "c"), ("last", "a")]);
+        let new = part(&[("same", "a"), ("added", "a"), ("changed", "d"), ("last", "a")]);
+        let base = base_for_patch(&old.complete_document().to_json(), &new);
+        assert_eq!(patch_between_parts(&base, &new).unwrap(), patch_between_parts(&old, &new).unwrap());
+    }
 
     #[test]
     fn skipping_shared_routes_does_not_change_the_patch() {

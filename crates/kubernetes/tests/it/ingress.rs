@@ -206,3 +206,17 @@ fn the_requests_of_an_oversized_protected_ingress_do_not_reach_a_wildcard_of_its
         assert_eq!(cluster.targets(["*.shop.test/"]), [target]);
     }
 }
+
+#[test]
+fn a_setting_for_the_whole_host_is_reported_to_the_other_namespaces_on_that_host() {
+    let mut cluster = cluster();
+    cluster.tls_secret("shop/tls");
+    cluster.ingress("shop/a", "Prefix shop.test/ old", &[("ssl-passthrough", "true")]);
+    cluster.ingress("rival/a", "Prefix shop.test/x old", &[]);
+    cluster.assert_warning("rival/a", "Differs", "shop/a has `ssl-passthrough`");
+    cluster.assert_warning("shop/a", "Differs", "rival/a");
+
+    cluster.tls_ingress("shop/wildcard", "Prefix *.apps.test/ old", &[]);
+    cluster.ingress("rival/b", "Prefix b.apps.test/ old", &[]);
+    cluster.assert_warning("rival/b", "Differs", "redirects `b.apps.test` to HTTPS");
+}

@@ -4,7 +4,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use gogate_config::{
     MARK, Problem, check, keep_secrets,
-    named_parts::{DEFAULT_PART, Rights, has_named_parts, keep_parts},
+    named_parts::{DEFAULT_PART, Rights, has_named_parts, keep_parts, text_of_part},
     references::SecretLookup,
 };
 use gogate_control::{
@@ -13,16 +13,18 @@ use gogate_control::{
     document_memory::{for_compiling, for_parsing},
     named_parts::{MergedDocument, merged_on_node},
 };
+use gogate_http::memory::Claim;
 
 use super::content::{Content, PartSource, WholeSource, stored_version};
 use crate::{
     call::invocation::Invocation,
     error::ApiError,
     resources::config::secret_use,
-    work::{run_on_blocking_thread, run_with_memory},
+    work::{claim_memory, run_on_blocking_thread, run_with_memory},
 };
 
 const FAILURE: &str = "the document could not be checked";
+const PART_FAILURE: &str = "the part could not be checked";
 
 /// Returns `None` if a part does not change.
 pub(super) async fn validate(
@@ -127,23 +129,40 @@ async fn validate_part(
     let (running, store, may_use_secrets) =
         (context.proxy.table(), context.stored_secrets(), secret_use::is_unrestricted(caller));
     let current = base.text().render();
-    // The default part is usually the whole document, which must be replaceable by a smaller one on a node that it fills.
-    let bytes = if &*part == DEFAULT_PART { for_parsing(&current) } else { for_compiling(&current) };
-    let made =
-        run_with_memory("the part could not be checked", bytes.max(source.memory_bytes()), move || {
-            let text = source.resolve_part_text(&current, &part).map_err(|problem| vec![problem])?;
-            let lookup: SecretLookup<'_> = &|name| store.value(name);
-            let made =
-                merged_on_node(&current, &part, &text, &rights, &running, may_use_secrets.then_some(lookup))?;
-            Ok(made.map(|MergedDocument { content, document }| {
-                let is_whole = &*part == DEFAULT_PART && *content == text && !has_named_parts(&current);
-                ValidChange::whole(
-                    base,
-                    if is_whole { Scope::Whole } else { Scope::Part(part) },
-                    content,
-                    Some(document),
-                )
-            }))
-        });
+    let memory = claim_for_part(&current, &part, &source).await?;
+    let made = run_on_blocking_thread(PART_FAILURE, move || {
+        let _memory = memory;
+        let text = source.resolve_part_text(&current, &part).map_err(|problem| vec![problem])?;
+        let lookup: SecretLookup<'_> = &|name| store.value(name);
+        let made =
+            merged_on_node(&current, &part, &text, &rights, &running, may_use_secrets.then_some(lookup))?;
+        Ok(made.map(|MergedDocument { content, document }| {
+            let is_whole = &*part == DEFAULT_PART && *content == text && !has_named_parts(&current);
+            ValidChange::whole(
+                base,
+                if is_whole { Scope::Whole } else { Scope::Part(part) },
+                content,
+                Some(document),
+            )
+        }))
+    });
     made.await?.map_err(ApiError::Invalid)
+}
+
+/// Claims the memory for validating a change of `part`. A part that fills the node must be replaceable by a smaller one.
+async fn claim_for_part(current: &Arc<str>, part: &Arc<str>, source: &PartSource) -> Result<Claim, ApiError> {
+    let whole = for_compiling(current);
+    // The default part is usually the whole document.
+    let bytes = if &**part == DEFAULT_PART { for_parsing(current) } else { whole };
+    if let Ok(memory) = claim_memory(PART_FAILURE, bytes.max(source.memory_bytes())).await {
+        return Ok(memory);
+    }
+    let (current, part, source) = (current.clone(), part.clone(), source.clone());
+    let parsing = for_parsing(&current);
+    let measured = run_with_memory(PART_FAILURE, parsing.max(source.memory_bytes()), move || {
+        let old = for_compiling(&text_of_part(&current, &part)?);
+        Ok(whole.saturating_sub(old) + for_compiling(&source.resolve_part_text(&current, &part)?))
+    });
+    let compiling = measured.await?.map_err(|problem| ApiError::Invalid(vec![problem]))?;
+    claim_memory(PART_FAILURE, compiling.max(parsing)).await
 }
