@@ -464,6 +464,7 @@ impl Drop for Record {
             if self.client.worker.is_past_drain_deadline() {
                 call.waive_attempt();
             }
+            call.tally().has_broken |= self.reason != CLIENT_DISCONNECTED_REASON;
             call.settle();
             // A provider can report its failure in the body of a successful response.
             if call.has_failed() && matches!(self.settlement.outcome(), Outcome::Completed(_)) {

@@ -207,8 +207,9 @@ impl ModelBody {
             _ if self.endpoint.is_none() => false,
             Progress::Output => false,
             Progress::BeforeOutput if wait.needs_id && self.lacks_id() => true,
+            // The usage is at the end, and must be known even if an extension refuses the response.
             Progress::BeforeOutput if self.format == BodyFormat::Whole => {
-                self.withheld.len() < ERROR_BYTES_MAX
+                self.call.tally().expects_answer || self.withheld.len() < ERROR_BYTES_MAX
             }
             Progress::BeforeOutput => wait.fallback_at.is_some() && !self.call.estimate.is_background,
         }

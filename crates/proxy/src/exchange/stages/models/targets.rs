@@ -288,7 +288,7 @@ impl<'a> Attempts<'a> {
         let (limit, endpoint) = (source.limit, source.exchange.selected.pool().target.address.clone());
         let mut body = Box::new(ModelBody::new(dispatch, provider, &mut head, source, exchange.client));
         (body.is_fallback, body.context_fallback) = (self.is_fallback(target), target.context_fallback);
-        let timeout = if exchange.has_fallback { service.timeouts.request } else { service.timeouts.idle };
+        let timeout = if exchange.has_fallback { service.timeouts.request } else { service.timeouts.stream };
         let fallback_at = may_repeat.then(|| Instant::now() + timeout);
         body.withhold_start(Wait { fallback_at, needs_id: self.needs_id() }).await?;
         self.suspects.extend(body.suspect.take().map(|suspect| *suspect));
