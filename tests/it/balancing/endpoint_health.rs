@@ -222,8 +222,8 @@ routes: [{{ {route} name: app, service: app }}]",
         // The failure gives one endpoint a latency of `timeouts.connect`.
         let (mut client, failing) = service.request(&gateway, "/");
         let fast = 1 - failing.endpoint;
-        failing.respond_with("503 Service Unavailable");
-        client.response();
+        drop(failing);
+        assert_eq!(client.response().status(), 502);
         // Only the second slow response in a row raises the latency.
         for _ in 0..2 {
             client.send("POST / HTTP/1.1\r\nHost: app\r\nContent-Length: 2\r\n\r\na");

@@ -666,20 +666,57 @@ fn a_connection_is_not_reused_after_a_500() {
     }
 }
 
-#[test]
-fn a_backup_takes_over_from_a_frozen_primary_whose_clients_give_up() {
-    let (frozen, backup) =
-        (Upstream::start(|mut peer| while peer.request().is_some() {}), named_upstream("backup"));
+/// Sends requests whose clients give up until `other` responds. `{first}` and `{other}` in `service` stand for the addresses.
+fn assert_failover_with_impatient_clients(first: SocketAddr, service: &str) {
+    let other = named_upstream("other");
+    let service =
+        service.replace("{first}", &first.to_string()).replace("{other}", &other.address.to_string());
     let gateway = Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
-services: {{ api: {{ endpoints: ['{}', {{ address: '{}', priority: 1 }}], timeouts: {{ request: 1h }} }} }}
-routes: [{{ name: all, service: api }}]",
-        frozen.address, backup.address
+services: {{ api: {{ {service}, timeouts: {{ connect: 1h, request: 1h }} }} }}
+routes: [{{ name: all, service: api }}]"
     )));
-    eventually("the backup responds", || {
+    eventually("the other endpoint responds", || {
         let mut client = std::net::TcpStream::connect(gateway.address()).unwrap();
         client.set_read_timeout(Some(Duration::from_millis(800))).unwrap();
         std::io::Write::write_all(&mut client, b"GET / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
         client.peek(&mut [0]).map(drop).map_err(|error| error.to_string())
     });
+}
+
+const WITH_BACKUP: &str = "endpoints: ['{first}', { address: '{other}', priority: 1 }]";
+
+#[test]
+fn a_backup_takes_over_from_a_frozen_primary_whose_clients_give_up() {
+    let frozen = Upstream::start(|mut peer| while peer.request().is_some() {});
+    assert_failover_with_impatient_clients(frozen.address, WITH_BACKUP);
+}
+
+#[test]
+fn a_backup_takes_over_if_clients_give_up_while_the_connection_to_the_primary_is_pending() {
+    // The kernel drops the handshakes of a listener whose backlog is full.
+    let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+    socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
+    socket.listen(0).unwrap();
+    let address = socket.local_addr().unwrap().as_socket().unwrap();
+    let _queued = std::net::TcpStream::connect(address).unwrap();
+    assert_failover_with_impatient_clients(address, WITH_BACKUP);
+}
+
+#[test]
+fn peak_ewma_avoids_an_endpoint_that_responds_with_errors_at_once() {
+    let failing = Upstream::start(|mut peer| {
+        while peer.request().is_some() {
+            peer.send("HTTP/1.1 500 Oops\r\nContent-Length: 0\r\n\r\n");
+        }
+    });
+    let working = named_upstream("working");
+    let gateway = Gateway::start(&document("balance: peak_ewma", "", &[&failing, &working]));
+    let mut client = gateway.client();
+    let is_error = |_: &u32| {
+        client.send("GET / HTTP/1.1\r\nHost: a\r\n\r\n");
+        client.response().status() == 500
+    };
+    let errors = (0..100).filter(is_error).count();
+    assert!((2..10).contains(&errors), "{errors}");
 }

@@ -6,7 +6,6 @@ use std::borrow::Cow;
 
 use gogate_config::document::CredentialPlace;
 use gogate_http::{
-    head::headers::remove_underscore_aliases_of,
     head::{
         cookie,
         query::{decoded, parameters, remove_parameters},
@@ -101,10 +100,18 @@ pub(crate) fn www_authenticate_value(text: &str) -> HeaderValue {
 
 /// Removes headers that only the gateway may set, including their underscore aliases.
 pub(crate) fn remove_reserved_headers(headers: &mut HeaderMap, names: &[HeaderName]) {
-    for name in names {
+    // Comparing the names is cheaper than hashing them, because few have the same length.
+    let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
+    let is_same = |one: &str, other: &str| {
+        one.len() == other.len() && one.bytes().map(dash).eq(other.bytes().map(dash))
+    };
+    let find = |headers: &HeaderMap| {
+        let is_reserved = |own: &&HeaderName| names.iter().any(|name| is_same(name.as_str(), own.as_str()));
+        headers.keys().find(is_reserved).cloned()
+    };
+    while let Some(name) = find(headers) {
         headers.remove(name);
     }
-    remove_underscore_aliases_of(headers, || names.iter());
 }
 
 /// Returns the credential in `Authorization`, or `None` if the header is missing or has another scheme.
@@ -183,9 +190,12 @@ pub(crate) fn remove_credentials(
             cookie::remove_all_except(headers, forwarded);
         }
         CredentialPlace::Header(name) => {
-            let verified = headers.get(name).filter(|value| Some(value.as_bytes()) == forwarded).cloned();
+            let verified =
+                forwarded.and_then(|text| headers.get(name).filter(|value| *value == text).cloned());
             remove_reserved_headers(headers, std::slice::from_ref(name));
-            headers.extend(verified.map(|value| (name.clone(), value)));
+            if let Some(value) = verified {
+                headers.insert(name, value);
+            }
         }
         CredentialPlace::Cookie(name) => cookie::remove(headers, name, forwarded),
         CredentialPlace::Query(name) => remove_parameter(uri, name, forwarded),

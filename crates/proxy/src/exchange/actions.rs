@@ -76,12 +76,9 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
     };
     let mut outgoing = build_upstream_request(exchange, upstream);
     outgoing.set_cgi_context(|| exchange.cgi_context());
-    let mut original = None;
-    if exchange.is_rewritten() {
-        original = Some(Box::new((exchange.request.host.clone(), exchange.parts.uri.clone())));
-        exchange.context.url =
-            Some(UrlHash::of_request(&client.peer, exchange.parts, exchange.request.host.as_ref()));
-    }
+    let original = exchange
+        .is_rewritten()
+        .then(|| Box::new((exchange.request.host.clone(), exchange.parts.uri.clone())));
     exchange.free_head();
     let mut sent = SentRequest {
         outgoing: &mut outgoing,
@@ -105,7 +102,10 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
     if response.is_err() || status.is_server_error() {
         exchange.context.mark_for_failure_log(client_target(&outgoing, original.as_deref()), status);
     } else if status.is_redirection() {
-        exchange.context.url.get_or_insert_with(|| UrlHash::of_forwarded(&client.peer, &outgoing));
+        exchange
+            .context
+            .url
+            .get_or_insert_with(|| UrlHash::of_forwarded(&client.peer, &outgoing, original.as_deref()));
     }
     drop(outgoing);
     let UpstreamResponse { head, exchange: connection } = response?;
@@ -117,7 +117,11 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
                 .headers
                 .get(http::header::CONTENT_TYPE)
                 .is_some_and(|kind| gogate_http::head::headers::is_event_stream(kind.as_bytes()));
-        let time = if is_quiet_stream { upstream.plan.service.timeouts.stream } else { options.idle };
+        let time = if is_quiet_stream || options.is_for_model {
+            upstream.plan.service.timeouts.stream
+        } else {
+            options.idle
+        };
         let limit = TimeLimit { time, until: options.grpc_deadline };
         return Ok(Reply::new(
             head,

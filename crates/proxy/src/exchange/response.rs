@@ -121,7 +121,7 @@ impl RequestContext {
     ) -> Option<Box<RedirectedRequest>> {
         matches!(request.method, Method::GET | Method::HEAD).then(|| {
             Box::new(RedirectedRequest {
-                url: self.url.unwrap_or_else(|| UrlHash::of_request(&client.peer, request, None)),
+                url: self.url.unwrap_or_else(|| UrlHash::of_request(&client.peer, request)),
                 route: Rc::clone(&self.record.metrics),
                 is_cache_hit: self.record.is_cache_hit(),
             })
@@ -292,9 +292,8 @@ impl RequestContext {
             let mut response = gogate_models::errors::error_response(error, self.request_id(), is_stream);
             // An extension has failed on the model's answer. A repetition would be charged again, and would probably fail again.
             if matches!(error, ProxyError::Extension(..))
-                && let Some(call) = self.record.model_call.as_ref().filter(|call| call.has_generated())
+                && self.record.model_call.as_ref().is_some_and(|call| call.has_generated())
             {
-                call.tally().has_broken = true;
                 gogate_models::headers::prevent_retry(response.headers_mut());
             }
             response.map(LocalBody::Full)

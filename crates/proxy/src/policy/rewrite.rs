@@ -117,9 +117,10 @@ impl Rewrite {
         } else {
             uri.query().map(Cow::Borrowed)
         };
+        // `concat` allocates once, and the exact length lets the URI take over the buffer.
         let target = match query {
-            Some(query) => format!("{prefix}/{path}?{query}"),
-            None => format!("{prefix}/{path}"),
+            Some(query) => [prefix, "/", path, "?", &query].concat(),
+            None => [prefix, "/", path].concat(),
         };
         if let Some((_, header)) = self.strip.as_ref().filter(|_| is_stripped) {
             headers.append(X_FORWARDED_PREFIX, header.clone());

@@ -153,14 +153,15 @@ impl Balancer {
     }
 }
 
-/// Returns the one of two random candidates that has the lower peak EWMA cost. There must be at least two candidates.
+/// Returns the one of two random candidates that is not failing, or else has the lower peak EWMA cost. There must be at least two candidates.
 fn pick_cheaper_of_two(candidates: &[CandidateEndpoint], context: &mut PickContext<'_>) -> usize {
     let one = context.rng.random_below(candidates.len());
     let other = context.rng.random_below(candidates.len() - 1);
     let other = if other >= one { other + 1 } else { other };
     let cost = |index: usize| {
         let CandidateEndpoint { endpoint, weight } = &candidates[index];
-        endpoint.state.load.peak_ewma_cost(context.now_ms) / f64::from(*weight)
+        let load = &endpoint.state.load;
+        (load.is_failing(context.now_ms), load.peak_ewma_cost(context.now_ms) / f64::from(*weight))
     };
     if cost(other) < cost(one) { other } else { one }
 }

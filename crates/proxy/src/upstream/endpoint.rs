@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, task::AbortHandle};
 
 use crate::upstream::{
+    abandoned_series::AbandonedSeries,
     breaker::{Breaker, BreakerState},
     clock::instant_to_ms,
     idle_time::ObservedIdleTime,
@@ -38,6 +39,8 @@ const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Requests that time out early show a hang only after this time without any response. Otherwise, a few slow
 /// requests on a route with a short timeout would suffice.
 const HANG_SILENCE_MIN_MS: u64 = 3_000;
+/// Hash keys leave an endpoint whose clients keep giving up after this long without any response. Long polls are usually shorter.
+const KEY_SILENCE_MIN_MS: u64 = 35_000;
 
 const SILENCE_ERROR: &str = "it has not responded to any of its last requests";
 const FULL_ERROR: &str = "it is at pool.max_requests, and does not respond to health checks";
@@ -49,6 +52,7 @@ pub(crate) struct EndpointState {
     pub(super) load: Load,
     pub(super) slow_start: SlowStart,
     pub(super) stall: StallDetector,
+    abandoned: AbandonedSeries,
     pub(super) outage: OutageState,
     pub(super) outlier: OutlierState,
     pub(super) breaker: Breaker,
@@ -188,6 +192,7 @@ impl EndpointState {
             load: Load::default(),
             slow_start: SlowStart::default(),
             stall: StallDetector::default(),
+            abandoned: AbandonedSeries::default(),
             outage: OutageState::default(),
             outlier: OutlierState::default(),
             breaker: Breaker::default(),
@@ -394,6 +399,28 @@ impl EndpointState {
                 self.record_outage(Outage::Hanging, SILENCE_ERROR, false, now_ms);
             }
             _ => {}
+        }
+    }
+
+    /// Records a request whose client has given up while it waited for the response. Long polls can look the same, so only hash keys
+    /// ever leave the endpoint for this reason, and only if `may_move_keys` and no health check contradicts.
+    pub(super) fn record_abandoned_request(&self, may_move_keys: bool, sent_ms: u64, now_ms: u64) {
+        let Some(silence_ms) = self.abandoned.record(&self.stall, sent_ms, now_ms) else { return };
+        if silence_ms >= KEY_SILENCE_MIN_MS && may_move_keys && self.health() != Health::Healthy {
+            self.record_outage(Outage::Dropping, SILENCE_ERROR, false, now_ms);
+        } else if silence_ms >= HANG_SILENCE_MIN_MS && self.outage.current(now_ms).is_none() {
+            self.record_outage(Outage::Hanging, SILENCE_ERROR, false, now_ms);
+        }
+    }
+
+    /// Records a request whose client has given up before the connection was established.
+    pub(super) fn record_abandoned_connect(&self, error: &str, sent_ms: u64, now_ms: u64) {
+        if self
+            .abandoned
+            .record(&self.stall, sent_ms, now_ms)
+            .is_some_and(|silence_ms| silence_ms >= HANG_SILENCE_MIN_MS)
+        {
+            self.record_connect_failure(error, false, now_ms);
         }
     }
 

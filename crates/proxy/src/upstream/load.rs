@@ -19,6 +19,9 @@ use gogate_config::document::{Balance, Service};
 const LATENCY_DECAY_MS: f64 = 10_000.0;
 /// The latency assumed for an endpoint that has requests in flight but has never responded.
 const UNKNOWN_LATENCY_NS: f64 = 1e15;
+/// How long `peak_ewma` avoids an endpoint after several error responses in a row.
+const AVOIDANCE_PER_ERROR_MS: u64 = 1_000;
+const AVOIDANCE_MAX_MS: u64 = 10_000;
 
 /// The minimum fraction of its traffic that an endpoint gets during slow start (Envoy's default).
 const SLOW_START_FRACTION_MIN: f64 = 0.1;
@@ -38,6 +41,8 @@ pub(crate) struct Load {
     latency_ns: AtomicU64,
     measured_ms: AtomicU64,
     previous_response_ns: AtomicU64,
+    consecutive_errors: AtomicU32,
+    failing_until_ms: AtomicU64,
 }
 
 /// The progress of an endpoint's slow start.
@@ -90,6 +95,7 @@ impl Load {
     /// Records the shorter of the last two response times as a latency sample. One slow request, such as a report, would otherwise
     /// keep all requests away from a fast endpoint for a minute.
     pub(super) fn record_response_time(&self, time: Duration, now_ms: u64) {
+        self.consecutive_errors.store(0, Relaxed);
         let previous_ns = self.previous_response_ns.swap(time.as_nanos() as u64, Relaxed);
         let sample = if previous_ns == 0 { time } else { time.min(Duration::from_nanos(previous_ns)) };
         self.record_latency(sample, now_ms);
@@ -113,6 +119,21 @@ impl Load {
             return UNKNOWN_LATENCY_NS * requests;
         }
         latency * self.latency_decay_factor(now_ms) * (requests + 1.0)
+    }
+
+    /// Records a response such as 500. Its latency is not recorded, because an endpoint that fails quickly would look fast.
+    #[cold]
+    pub(super) fn record_error_status(&self, now_ms: u64) {
+        let errors = self.consecutive_errors.fetch_add(1, Relaxed).saturating_add(1);
+        if errors > 1 {
+            self.failing_until_ms
+                .store(now_ms + (AVOIDANCE_PER_ERROR_MS * u64::from(errors)).min(AVOIDANCE_MAX_MS), Relaxed);
+        }
+    }
+
+    /// Returns whether the endpoint's latest responses were errors, and recent ones.
+    pub(super) fn is_failing(&self, now_ms: u64) -> bool {
+        self.consecutive_errors.load(Relaxed) > 1 && now_ms < self.failing_until_ms.load(Relaxed)
     }
 
     fn latency_ns(&self) -> f64 {

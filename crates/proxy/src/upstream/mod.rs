@@ -9,6 +9,7 @@
 //! Endpoints that a reload does not change keep their pools and counters. A request references only its own
 //! endpoint, so that a long-lived stream does not keep old deployments in memory.
 
+mod abandoned_series;
 mod admission;
 pub(super) mod backends;
 pub(super) mod balance;

@@ -95,6 +95,12 @@ const REMOVED_ENDPOINT_RETENTION: Duration = Duration::from_secs(300);
 const REMOVED_ENDPOINTS_MAX: usize = 1000;
 
 impl Upstream {
+    /// Returns whether requests can keep going to one endpoint while another is idle.
+    pub(super) fn prefers_some_endpoints(&self) -> bool {
+        let has_affinity = self.service.prefer_zone || self.service.sticky.is_some() || self.ring.is_some();
+        self.priorities.len() > 1 || (has_affinity && self.endpoints.len() > 1)
+    }
+
     /// Returns the first declared endpoint address that cannot be parsed.
     pub(crate) fn find_invalid_address(service: &Service) -> Option<&str> {
         let bad = service.endpoints.iter().find(|endpoint| Target::new(endpoint).is_none());

@@ -21,11 +21,8 @@ use crate::upstream::{
 /// A connect failure that takes less time than this is harmless, because the request fails over without a noticeable delay.
 const HARMLESS_FAILURE_TIME: Duration = Duration::from_millis(250);
 
-/// The latency that `peak_ewma` assumes at least for a response with a status such as 500.
-const SERVER_ERROR_LATENCY_MIN: Duration = Duration::from_millis(250);
-
 /// A request whose client gives up sooner than this is no sign that the endpoint hangs.
-const ABANDONED_WAIT_MIN: Duration = Duration::from_millis(500);
+const ABANDONED_WAIT_MIN: Duration = Duration::from_millis(100);
 
 /// The endpoint chosen for a request, which counts as in flight until this value is dropped.
 ///
@@ -257,15 +254,11 @@ impl SelectedEndpoint {
         }
         if let Some(start) = self.latency_start.get() {
             let now = Instant::now();
-            // An endpoint that fails quickly must not look faster than those that do the work.
-            let minimum = if matches!(outcome, Outcome::ServerError(_)) {
-                SERVER_ERROR_LATENCY_MIN
+            if matches!(outcome, Outcome::ServerError(_)) {
+                state.load.record_error_status(instant_to_ms(now));
             } else {
-                Duration::ZERO
-            };
-            state
-                .load
-                .record_response_time(now.saturating_duration_since(start).max(minimum), instant_to_ms(now));
+                state.load.record_response_time(now.saturating_duration_since(start), instant_to_ms(now));
+            }
         }
     }
 
@@ -344,17 +337,27 @@ impl SelectedEndpoint {
         }
     }
 
-    /// Records that the client has given up without a response. This counts only in a service with backups, because they are idle,
-    /// and so a hang cannot be detected by comparing the endpoints.
+    /// Records that the client has given up without a response. This counts only if the service prefers some endpoints, because the
+    /// others may be idle then, and a hang cannot be detected by comparing the endpoints.
     #[cold]
     pub(crate) fn record_abandoned_wait(&self) {
-        let has_backups = self.selector.upgrade().is_some_and(|own| own.borrow().plan.priorities.len() > 1);
-        if has_backups && self.since.elapsed() >= ABANDONED_WAIT_MIN {
-            self.endpoint.state.record_unanswered_request(
-                false,
+        let Some(selector) = self.selector.upgrade() else { return };
+        let plan = &selector.borrow().plan;
+        if plan.prefers_some_endpoints() && self.since.elapsed() >= ABANDONED_WAIT_MIN {
+            self.endpoint.state.record_abandoned_request(
+                plan.service.sticky.is_none(),
                 self.since_ms,
                 instant_to_ms(Instant::now()),
             );
+        }
+    }
+
+    /// Records that the client has given up while the connection was being established.
+    #[cold]
+    pub(crate) fn record_abandoned_connect(&self) {
+        if self.since.elapsed() >= ABANDONED_WAIT_MIN {
+            let error = ProxyError::ConnectTimeout.operator_detail();
+            self.endpoint.state.record_abandoned_connect(error, self.since_ms, instant_to_ms(Instant::now()));
         }
     }
 
@@ -397,10 +400,13 @@ impl SelectedEndpoint {
         }
         self.count_outlier_failure(error, instant_to_ms(now));
         if let Some(start) = self.latency_start.get() {
-            // Record a latency of at least the connect timeout, so that the balancer does not favour an
-            // endpoint that fails quickly.
-            let latency = now.saturating_duration_since(start);
-            state.load.record_latency(latency.max(service.timeouts.connect), instant_to_ms(now));
+            if matches!(outcome, Outcome::Declined(_) | Outcome::ServerError(_)) {
+                state.load.record_error_status(instant_to_ms(now));
+            } else {
+                // The latency is at least the connect timeout, so that the balancer does not favour an endpoint that fails quickly.
+                let latency = now.saturating_duration_since(start).max(service.timeouts.connect);
+                state.load.record_latency(latency, instant_to_ms(now));
+            }
         }
     }
 

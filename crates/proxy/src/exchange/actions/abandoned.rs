@@ -10,7 +10,7 @@ use gogate_config::document::Service;
 use gogate_http::worker::{deadline::TimeLimit, error::ProxyError};
 
 use crate::{
-    exchange::record::Record,
+    exchange::{body::upload::Upload, record::Record},
     upstream::{SelectedEndpoint, pool::PooledConnection},
 };
 
@@ -23,6 +23,7 @@ pub(in crate::exchange) struct PendingAttempt<'a> {
     pub(in crate::exchange) limit: TimeLimit,
     /// The client's request, or `None` if the gateway sends a request of its own.
     pub(in crate::exchange) record: Option<&'a Record>,
+    pub(in crate::exchange) upload: Option<&'a Upload>,
     /// Whether the cancellation is a timeout of the caller.
     pub(in crate::exchange) has_timed_out: Option<&'a Cell<bool>>,
     pub(in crate::exchange) has_ended: bool,
@@ -39,7 +40,9 @@ impl PendingAttempt<'_> {
             && self.pooled.connection().is_some_and(|own| own.was_sent())
         {
             record.mark_sent();
-            self.selected.record_abandoned_wait();
+            if !self.upload.is_some_and(Upload::waits_for_client) {
+                self.selected.record_abandoned_wait();
+            }
             record.record_failed_endpoint(&self.selected.pool().target.address);
         }
         if self.service.pool.max_requests.is_none()
@@ -67,6 +70,24 @@ impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
         if !self.has_ended {
             self.cancel();
+        }
+    }
+}
+
+/// Runs `connect`, and records it as abandoned if the client leaves before the connection is open.
+pub(super) async fn watch_connect<T>(selected: &SelectedEndpoint, connect: impl Future<Output = T>) -> T {
+    let mut pending = PendingConnect(Some(selected));
+    let result = connect.await;
+    pending.0.take();
+    result
+}
+
+struct PendingConnect<'a>(Option<&'a SelectedEndpoint>);
+
+impl Drop for PendingConnect<'_> {
+    fn drop(&mut self) {
+        if let Some(selected) = self.0 {
+            selected.record_abandoned_connect();
         }
     }
 }

@@ -28,7 +28,7 @@ use gogate_http::{
 use http::{StatusCode, response};
 
 use super::{
-    abandoned::PendingAttempt,
+    abandoned::{PendingAttempt, watch_connect},
     waiting::{self, WaitingRequest},
     write_batching::yield_to_ready_tasks,
 };
@@ -42,7 +42,7 @@ use crate::{
         EndpointQuery, LocalUpstream, Refusal, SelectedEndpoint,
         outcome::{Outcome, Status},
         outgoing::{OutgoingRequest, ResponseError},
-        pool::{Pool, PooledConnection},
+        pool::PooledConnection,
         retry::{self, RetryReason},
     },
 };
@@ -239,14 +239,19 @@ pub(crate) async fn forward(
         let service = &*upstream.plan.service;
         let idle = match private {
             None if unsent == 0 && service.send_proxy_protocol.is_none() => {
-                selected.pool().take_idle(&service.pool, retry.now, outgoing.is_repeatable())
+                // An upload usually cannot be replayed once it has begun.
+                selected.pool().take_idle(
+                    &service.pool,
+                    retry.now,
+                    options.upload.is_none() && outgoing.is_repeatable(),
+                )
             }
             private => private,
         };
         let connected = match idle {
             Some(pooled) => Ok(pooled),
             // Boxed so that connecting does not enlarge the tasks of requests that reuse a connection.
-            None => Box::pin(open_connection(client, upstream, selected.pool(), retry.until, log)).await,
+            None => Box::pin(open_connection(client, upstream, &selected, retry.until, log)).await,
         };
         let (pooled, attempt) = match connected {
             Ok(mut pooled) => {
@@ -267,6 +272,7 @@ pub(crate) async fn forward(
                     service,
                     limit: TimeLimit { time: options.response_timeout, until: retry.until },
                     record: (!options.is_subrequest).then_some(record),
+                    upload: options.upload,
                     has_timed_out: options.has_timed_out,
                     has_ended: false,
                 };
@@ -285,6 +291,7 @@ pub(crate) async fn forward(
                     retry.until,
                 ) =>
             {
+                selected.record_abandoned_connect();
                 (None, AttemptResult::OutOfTime(error))
             }
             Err(error) => (None, AttemptResult::Failed(error)),
@@ -651,11 +658,11 @@ fn is_cut_short(since: Instant, timeout: Duration, until: Option<Instant>) -> bo
 async fn open_connection(
     client: &Client,
     upstream: &LocalUpstream,
-    pool: &Rc<Pool>,
+    selected: &SelectedEndpoint,
     until: Option<Instant>,
     log: Option<&LogFields>,
 ) -> Result<PooledConnection, ProxyError> {
-    let service = &*upstream.plan.service;
+    let (service, pool) = (&*upstream.plan.service, selected.pool());
     // One timeout covers both waiting for a pool slot and connecting.
     let time = service.timeouts.connect;
     let new_limit = || {
@@ -687,7 +694,7 @@ async fn open_connection(
         let opened = now();
         let begun = client.worker.deadlines.coarse_now();
         let connect = pooled.connect(header.as_deref(), &client.worker, &client.server.node.forbidden);
-        let connected = client.deadline.run_with_timeout(limit, connect).await;
+        let connected = watch_connect(selected, client.deadline.run_with_timeout(limit, connect)).await;
         if let Some((log, since)) = opened {
             log.add_connect_time(since);
         }

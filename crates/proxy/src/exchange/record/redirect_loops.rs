@@ -15,7 +15,7 @@ use gogate_http::{
     head::headers::{Peer, is_https},
 };
 use hashbrown::DefaultHashBuilder;
-use http::{HeaderMap, HeaderValue, header, request::Parts};
+use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 
 use crate::upstream::outgoing::OutgoingRequest;
 
@@ -59,20 +59,35 @@ impl UrlHash {
         Self { is_https, host: host as u32, target: hash(target) as u32 }
     }
 
-    /// Returns the URL that the client has requested. `host` is the original host, if a policy may have replaced it.
-    pub(in crate::exchange) fn of_request(peer: &Peer, request: &Parts, host: Option<&HeaderValue>) -> Self {
-        let host = host.or_else(|| request.headers.get(header::HOST)).and_then(|host| host.to_str().ok());
-        Self::new(
+    /// Returns the URL that the client has requested.
+    pub(in crate::exchange) fn of_request(peer: &Peer, request: &Parts) -> Self {
+        Self::of_target(
             peer.tls.is_some() || is_https(&request.headers),
-            host.or_else(|| request.uri.host()).unwrap_or_default(),
-            request.uri.path_and_query().map_or("", |target| target.as_str()),
+            request.headers.get(header::HOST),
+            &request.uri,
         )
     }
 
-    /// Returns the URL of a request that was forwarded without a rewrite.
-    pub(in crate::exchange) fn of_forwarded(peer: &Peer, request: &OutgoingRequest) -> Self {
+    /// Returns the client's URL of a forwarded request. `original` has the host and the URI if the route has rewritten them.
+    pub(in crate::exchange) fn of_forwarded(
+        peer: &Peer,
+        request: &OutgoingRequest,
+        original: Option<&(Option<HeaderValue>, Uri)>,
+    ) -> Self {
         let is_https = peer.tls.is_some() || request.header("x-forwarded-proto") == Some("https");
-        Self::new(is_https, request.host(), request.target())
+        match original {
+            Some((host, uri)) => Self::of_target(is_https, host.as_ref(), uri),
+            None => Self::new(is_https, request.host(), request.target()),
+        }
+    }
+
+    fn of_target(is_https: bool, host: Option<&HeaderValue>, uri: &Uri) -> Self {
+        let host = host.and_then(|host| host.to_str().ok()).or_else(|| uri.host());
+        Self::new(
+            is_https,
+            host.unwrap_or_default(),
+            uri.path_and_query().map_or("", |target| target.as_str()),
+        )
     }
 
     /// Resolves a `Location` against this URL. Returns `None` for a relative path and for other schemes.
