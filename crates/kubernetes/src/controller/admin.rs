@@ -161,12 +161,19 @@ impl AdminApi {
         }
     }
 
-    /// Patches the controller's part if it is unchanged since `version`. Returns `None` if the gateway refuses the patch for
-    /// any reason.
-    pub async fn patch(&self, patch: &serde_json::Value, version: u64) -> Result<Option<Activation>, Error> {
+    /// Patches the controller's part if it is unchanged since `version`.
+    pub async fn patch(
+        &self,
+        patch: &serde_json::Value,
+        version: u64,
+    ) -> Result<Result<Activation, DocumentRefusal>, Error> {
         let call = Call::new(Method::PATCH, PART_PATH).json(patch).if_version(version);
         let reply = self.0.send(&call.repeatable()).await?;
-        reply.status.is_success().then(|| parse(&reply.body)).transpose()
+        if reply.status.is_success() {
+            parse(&reply.body).map(Ok)
+        } else {
+            Ok(Err(parse(&reply.body).unwrap_or_default()))
+        }
     }
 
     /// Returns the storage format, which determines the keys that a document may have.

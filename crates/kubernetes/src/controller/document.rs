@@ -74,8 +74,8 @@ pub(super) struct DocumentSync<'a> {
     gateway: GatewayState,
     /// Is `None` if a later call may have changed the part.
     applied: Option<AppliedPart>,
-    /// The size of the active part, if it has been read during this synchronization because the nodes lack memory.
-    measured_size: Option<Size>,
+    /// Whether the active part has been read during this synchronization.
+    has_read_part: bool,
     lacks_memory_since: Option<Instant>,
     cache: TranslationCache,
     /// Read once per term, and only if some TCPRoutes or UDPRoutes may not be read.
@@ -103,7 +103,7 @@ impl<'a> DocumentSync<'a> {
             secrets: SecretSync::new(admin, &context.metrics),
             gateway: GatewayState::default(),
             applied: None,
-            measured_size: None,
+            has_read_part: false,
             lacks_memory_since: None,
             cache: TranslationCache::default(),
             inherited: None,
@@ -150,7 +150,7 @@ impl<'a> DocumentSync<'a> {
         } else if self.inherited.is_none() {
             self.inherited = Some(self.admin.stream_splits().await?);
         }
-        self.measured_size = None;
+        self.has_read_part = false;
         for _ in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
             let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
@@ -286,20 +286,25 @@ impl<'a> DocumentSync<'a> {
         };
         // The active part is unknown from here on, because a failed call may still take effect.
         let applied = self.applied.take();
-        let patched = match patch.zip(applied.as_ref()) {
-            Some((patch, applied)) => self.admin.patch(&patch, applied.version).await?,
-            None => None,
-        };
-        // Replacing the whole part repairs an operator's changes, and locates the problems of a refused patch.
-        let activation = match patched {
-            Some(activation) => Ok(activation),
-            None => self.admin.apply(&part.complete_document()).await?,
-        };
+        let activation =
+            match patch.zip(applied.as_ref()) {
+                Some((patch, active)) => match self.admin.patch(&patch, active.version).await? {
+                    Ok(activation) => Ok(activation),
+                    Err(refusal) if refusal.is_out_of_memory() => {
+                        self.applied = applied;
+                        return self.halve_patch(part, &patch, refusal).map(|()| None);
+                    }
+                    // Replacing the whole part repairs an operator's changes. If that needs too much memory, the patch's problems must do.
+                    Err(own) => self.admin.apply(&part.complete_document()).await?.map_err(|whole| {
+                        if whole.is_out_of_memory() && own.has_codes() { own } else { whole }
+                    }),
+                },
+                None => self.admin.apply(&part.complete_document()).await?,
+            };
         let activation = match activation {
             Ok(activation) => activation,
             Err(refusal) if refusal.is_out_of_memory() => {
-                self.applied = applied;
-                return self.handle_lack_of_memory(part, refusal).await.map(|()| None);
+                return self.read_active_part(part, refusal).await.map(|()| None);
             }
             Err(refusal) => {
                 if !(refusal.is_too_large() && self.gateway.rejections.shrink(part)) {
@@ -309,8 +314,14 @@ impl<'a> DocumentSync<'a> {
                 return Ok(None);
             }
         };
+        if self.lacks_memory_since.take().is_some()
+            && applied.as_ref().is_some_and(|old| routes < old.part.routes.len())
+        {
+            // The new version of an edited object may fit now that its old version is gone.
+            self.next_reload = Instant::now();
+        }
         applied.into_iter().for_each(|replaced| self.cache.recycle(replaced.part.document));
-        (self.gateway.has_checked_part, self.lacks_memory_since) = (true, None);
+        self.gateway.has_checked_part = true;
         self.context.metrics.routes.set(routes as i64);
         if activation.changed {
             info!(version = activation.version, routes, elapsed = ?started_at.elapsed(), "applied the document");
@@ -322,18 +333,30 @@ impl<'a> DocumentSync<'a> {
         Ok(Some((activation.version, size_max)))
     }
 
-    /// Prepares an attempt that needs less memory: first a patch of the active part in place of the whole part, and then a smaller patch.
-    async fn handle_lack_of_memory(&mut self, part: &Part, refusal: DocumentRefusal) -> SyncResult<()> {
+    /// Rejects objects so that the next patch needs less memory, or fails if there are none to reject yet.
+    fn halve_patch(
+        &mut self,
+        part: &Part,
+        patch: &serde_json::Value,
+        refusal: DocumentRefusal,
+    ) -> SyncResult<()> {
         let is_lasting =
             self.lacks_memory_since.get_or_insert_with(Instant::now).elapsed() >= LASTING_SHORTAGE;
-        if let Some(active) = self.measured_size {
-            let has_shrunk = self.gateway.rejections.limit_growth(part, active, is_lasting);
-            return if has_shrunk { Ok(()) } else { Err(refusal.detail.into()) };
+        if self.gateway.rejections.halve_patch(part, patch, is_lasting) {
+            Ok(())
+        } else {
+            Err(refusal.detail.into())
+        }
+    }
+
+    /// Prepares a patch in place of the whole `part`, for which the nodes lack the memory. Fails if that has just been tried.
+    async fn read_active_part(&mut self, part: &Part, refusal: DocumentRefusal) -> SyncResult<()> {
+        if std::mem::replace(&mut self.has_read_part, true) {
+            return Err(refusal.detail.into());
         }
         let (active, version) = self.admin.active_part().await?;
         let size_max = Size::of_document(&active);
         self.applied = Some(AppliedPart { part: base_for_patch(&active, part), version, size_max });
-        self.measured_size = Some(size_max);
         Ok(())
     }
 

@@ -157,6 +157,18 @@ impl<'a> HostRoutes<'a, '_> {
                 .extend(policy.clone().map(|policy| self.builder.add_policy("rewrite", policy)).transpose()?);
             self.try_add(ingress, self.listener_names(false), route)?;
         }
+        if !ingress.snippets.locations.is_empty() {
+            let message = format!(
+                "the `server-snippet` of Ingress {} takes precedence over this Ingress's paths on `{}`",
+                ingress.name(),
+                self.host.name
+            );
+            let others =
+                self.host.members.iter().filter(|member| {
+                    member.ingress.namespace() != ingress.namespace() && !member.is_solver()
+                });
+            others.for_each(|member| member.ingress.warn(Reason::Differs, message.clone()));
+        }
         Ok(())
     }
 

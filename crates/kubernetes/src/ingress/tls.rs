@@ -63,14 +63,17 @@ pub(super) fn translate<'a>(
     if !host.is_redirect {
         add_client_auth(builder, host, &mut tls, &mut entry);
     }
-    if source.is_some_and(|source| source.name != host.name && source.owner() != host.owner()) {
-        let message = format!(
-            "the `spec.tls` of a wildcard in another namespace redirects `{}` to HTTPS; add `spec.tls`, or set `ssl-redirect` to false",
-            host.name
-        );
-        host.ingresses()
-            .filter(|own| own.text("ssl-redirect").is_none())
-            .for_each(|own| own.warn(Reason::Differs, message.clone()));
+    for ingress in host.ingresses().filter(|own| !has_tls(own) && own.text("ssl-redirect").is_none()) {
+        let is_foreign =
+            |other: &&&Ingress<'_>| other.namespace() != ingress.namespace() && other.may_affect(ingress);
+        if let Some(cause) = tls.requested_by.iter().find(is_foreign) {
+            let message = format!(
+                "the `spec.tls` of Ingress {} redirects `{}` to HTTPS; add `spec.tls`, or set `ssl-redirect` to false",
+                cause.name(),
+                host.name
+            );
+            ingress.warn(Reason::Differs, message);
+        }
     }
     if let Some(service) = passthrough_service(builder, host) {
         entry =
@@ -246,7 +249,7 @@ fn warn_other_namespaces(host: &Host<'_>, cause: &Ingress<'_>, annotation: &str,
     let is_affected = |member: &&Member<'_>| {
         member.ingress.namespace() != cause.namespace()
             && !member.is_solver()
-            && member.ingress.raw(annotation).is_none()
+            && member.ingress.raw(annotation).is_none_or(|value| value == "false")
     };
     for Member { ingress, .. } in host.members.iter().filter(is_affected) {
         let message = format!(

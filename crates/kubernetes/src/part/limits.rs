@@ -145,20 +145,29 @@ impl Rejections {
         self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
 
-    /// Rejects objects of a part for which the nodes lack the memory, and returns whether there were any. Half of a large growth
-    /// beyond the `active` size is rejected. A small growth displaces served objects, but only if the lack `is_lasting`, because a
-    /// peak of traffic must not remove routes.
-    pub(crate) fn limit_growth(&mut self, part: &Part, active: Size, is_lasting: bool) -> bool {
-        let document = part.complete_document().to_json();
-        let size = Size::of_document(&document);
-        let growth = size.without(active).bytes;
-        (is_lasting || growth > SMALL_NAMESPACE_MAX.bytes)
-            && self.shrink_to(
-                Size { bytes: active.bytes + growth / 2, ..Size::PART_MAX },
-                part,
-                &document,
-                size,
-            )
+    /// Rejects the objects that cause half of a `patch` for which the nodes lack the memory, largest first, and returns whether there
+    /// were any. Unchanged objects stay. A small patch loses objects only if the lack `is_lasting`, and so is no peak of traffic.
+    pub(crate) fn halve_patch(&mut self, part: &Part, patch: &Value, is_lasting: bool) -> bool {
+        let owners: HashMap<_, _> =
+            part.routes.iter().map(|route| (route.spec.name.as_deref(), route.owner.as_deref())).collect();
+        let mut by_owner = BTreeMap::<&Owner, usize>::new();
+        for route in patch["set"]["routes"].as_array().into_iter().flatten() {
+            if let Some(owner) = owners.get(&route["name"].as_str()).copied().flatten() {
+                *by_owner.entry(owner).or_default() += Size::of_json(route, ENTRY_OVERHEAD_BYTES).bytes;
+            }
+        }
+        let total: usize = by_owner.values().sum();
+        if total <= SMALL_NAMESPACE_MAX.bytes && !is_lasting {
+            return false;
+        }
+        let mut sizes: Vec<_> = by_owner.into_iter().map(|(owner, bytes)| (bytes, owner)).collect();
+        sizes.sort_unstable();
+        let (mut left, mut has_progress) = (total, false);
+        while let Some((bytes, owner)) = sizes.pop().filter(|_| left > total / 2) {
+            has_progress |= self.record_oversized(owner);
+            left -= bytes;
+        }
+        has_progress
     }
 
     fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {

@@ -34,6 +34,8 @@ pub struct MockState {
     pub secrets: BTreeSet<String>,
     /// The number of secrets at which the store refuses more, and the status and type of that refusal.
     pub secret_limit: Option<(usize, u16, &'static str)>,
+    /// The number of routes in one write beyond which the gateway lacks memory. With this limit, patches are accepted too.
+    pub routes_per_write_max: Option<usize>,
     /// The messages of the events, each after the name of its object.
     pub events: Vec<String>,
     /// The lines that the controllers have logged.
@@ -199,6 +201,19 @@ impl MockState {
                 _ => _ = self.secrets.insert(name.to_owned()),
             }
             return (200, json!({}));
+        }
+        let written = if method == "PATCH" { &body["set"] } else { &body };
+        match (self.routes_per_write_max, written["routes"].as_array()) {
+            (Some(limit), Some(routes)) if routes.len() > limit => {
+                return (
+                    503,
+                    json!({ "refusals": [{ "path": "", "problem": "not enough memory", "code": "out-of-memory" }] }),
+                );
+            }
+            (Some(_), _) if method == "PATCH" => {
+                return self.respond_as_gateway("PUT", path, written.clone());
+            }
+            _ => {}
         }
         match (method, path) {
             ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),

@@ -1,4 +1,4 @@
-//! The controller's behaviour when the gateway cannot store a Secret at once, and when a Secret is invalid at the start.
+//! The controller's behaviour when the gateway cannot store a Secret or a part at once, and when a Secret is invalid at the start.
 
 use serde_json::{Value, json};
 
@@ -221,4 +221,22 @@ fn a_served_certificate_stays_while_the_owner_of_its_host_waits_for_a_secret() {
     servers.update(|state| {
         assert_eq!(certificate_of(state.parts.last().unwrap(), 0), certificate_of(&state.parts[0], 0));
     });
+}
+
+#[test]
+fn an_older_ingress_for_which_the_nodes_lack_memory_displaces_no_other() {
+    let servers = servers_with_sites(3);
+    servers.update(|state| {
+        let rules = &mut state.objects.get_mut("ingresses").unwrap()[0]["spec"]["rules"];
+        let with_host = |number| json!({ "host": format!("h{number}.test"), "http": rules[0]["http"] });
+        *rules = (0..1000).map(with_host).collect();
+        state.routes_per_write_max = Some(100);
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, 0, "the gateway's memory"));
+    let part = servers.update(|state| state.parts[0].to_string());
+    assert_eq!(
+        ["h0.test", "n1.shop.test", "n2.shop.test"].map(|host| part.contains(host)),
+        [false, true, true]
+    );
 }
