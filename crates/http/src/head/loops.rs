@@ -44,7 +44,8 @@ pub fn record_hop(headers: &mut HeaderMap) -> Result<u8, ProxyError> {
 /// Makes an outgoing request show its `hops`, also if a policy has removed the headers by which the next hop would count them.
 #[inline]
 pub fn restore_hops(headers: &mut HeaderMap, hops: u8) {
-    if hops == 0 && headers.contains_key(X_REQUEST_ID) {
+    // Comparing the few names is cheaper than hashing this one.
+    if hops == 0 && headers.keys().any(|name| *name == X_REQUEST_ID) {
         return;
     }
     for _ in count_hops(headers)..hops.max(1) {

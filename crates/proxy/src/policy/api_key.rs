@@ -83,7 +83,7 @@ impl ApiKey {
         names: &[&str],
         sender: &Sender<'_>,
     ) {
-        if headers.contains_key(&self.policy.header) {
+        if names.is_empty() || headers.contains_key(&self.policy.header) {
             return;
         }
         for name in names {
