@@ -84,12 +84,7 @@ pub(super) async fn commit(
 ) -> Result<ChangeResult<Receipt>, ApiError> {
     let cluster = &call.context.cluster;
     if cluster.read(State::format) < CONSUMERS_SINCE {
-        cluster.linearizable(time_left(call.deadline)).await?;
-    }
-    if cluster.read(State::format) < CONSUMERS_SINCE {
-        return Err(ApiError::Refused(format!(
-            "consumers and bans require the storage format {CONSUMERS_SINCE}: upgrade every node and run `gogate cluster upgrade --finish`"
-        )));
+        require_format(call, CONSUMERS_SINCE, "consumers and bans").await?;
     }
     check_state_growth(call.context, |state| added_bytes(state, &change))?;
     let command =
