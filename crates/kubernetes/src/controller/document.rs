@@ -291,8 +291,12 @@ impl<'a> DocumentSync<'a> {
                 Some((patch, active)) => match self.admin.patch(&patch, active.version).await? {
                     Ok(activation) => Ok(activation),
                     Err(refusal) if refusal.is_out_of_memory() => {
+                        let is_lasting =
+                            self.lacks_memory_since.get_or_insert(started_at).elapsed() >= LASTING_SHORTAGE;
+                        let is_relieved =
+                            self.gateway.rejections.relieve_memory(&active.part, part, &patch, is_lasting);
                         self.applied = applied;
-                        return self.halve_patch(part, &patch, refusal).map(|()| None);
+                        return if is_relieved { Ok(None) } else { Err(refusal.detail.into()) };
                     }
                     // Replacing the whole part repairs an operator's changes. If that needs too much memory, the patch's problems must do.
                     Err(own) => self.admin.apply(&part.complete_document()).await?.map_err(|whole| {
@@ -331,22 +335,6 @@ impl<'a> DocumentSync<'a> {
             }
         }
         Ok(Some((activation.version, size_max)))
-    }
-
-    /// Rejects objects so that the next patch needs less memory, or fails if there are none to reject yet.
-    fn halve_patch(
-        &mut self,
-        part: &Part,
-        patch: &serde_json::Value,
-        refusal: DocumentRefusal,
-    ) -> SyncResult<()> {
-        let is_lasting =
-            self.lacks_memory_since.get_or_insert_with(Instant::now).elapsed() >= LASTING_SHORTAGE;
-        if self.gateway.rejections.halve_patch(part, patch, is_lasting) {
-            Ok(())
-        } else {
-            Err(refusal.detail.into())
-        }
     }
 
     /// Prepares a patch in place of the whole `part`, for which the nodes lack the memory. Fails if that has just been tried.

@@ -100,7 +100,9 @@ impl<'a> ParentIndex<'a> {
             let GatewayInstance { listeners, ports, .. } = &mut gateways[gateway];
             listeners[listener].attached_routes += 1;
             if let Some(port) = ports.get_mut(&listeners[listener].port()) {
-                port.needs_priorities = port.needs_priorities || needs_priorities(&route.spec);
+                port.needs_priorities = port.needs_priorities
+                    || needs_priorities(&route.spec)
+                    || builder.rejections.prioritized_listeners.contains(&port.listener_name);
             }
         }
         attachments

@@ -6,7 +6,7 @@ use gogate_config::spec::{Map, MatchSpec};
 
 use super::hostnames::specificity;
 use crate::{
-    part::values::{exact_path, literal_start, path_prefix},
+    part::values::{exact_path, literal_start, normalize_path, path_prefix},
     resources::routes::{GrpcMethod, Match, MethodMatch, Route, Rule, ValueMatch},
 };
 
@@ -91,7 +91,9 @@ fn translate_path(source: &Match) -> Result<(MatchSpec, PathRank), String> {
     }
     let path = &source.path.value;
     match source.path.r#type.as_str() {
-        "" | "PathPrefix" => Ok((path_prefix(path)?, PathRank::Prefix(path.trim_end_matches('/').len()))),
+        "" | "PathPrefix" => {
+            Ok((path_prefix(path)?, PathRank::Prefix(normalize_path(path)?.trim_end_matches('/').len())))
+        }
         "Exact" => Ok((exact_path(path)?, PathRank::Exact)),
         "RegularExpression" => Ok((path_regex(path.clone()), PathRank::Regex)),
         other => Err(unknown_type(other)),

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{
     output::{OwnedRoute, Part},
-    rejections::Rejections,
+    rejections::{Rejections, new_revision},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -145,22 +145,51 @@ impl Rejections {
         self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
 
-    /// Rejects the objects that cause half of a `patch` for which the nodes lack the memory, largest first, and returns whether there
-    /// were any. Unchanged objects stay. A small patch loses objects only if the lack `is_lasting`, and so is no peak of traffic.
-    pub(crate) fn halve_patch(&mut self, part: &Part, patch: &Value, is_lasting: bool) -> bool {
-        let owners: HashMap<_, _> =
-            part.routes.iter().map(|route| (route.spec.name.as_deref(), route.owner.as_deref())).collect();
-        let mut by_owner = BTreeMap::<&Owner, usize>::new();
-        for route in patch["set"]["routes"].as_array().into_iter().flatten() {
-            if let Some(owner) = owners.get(&route["name"].as_str()).copied().flatten() {
-                *by_owner.entry(owner).or_default() += Size::of_json(route, ENTRY_OVERHEAD_BYTES).bytes;
-            }
+    /// Changes the next translation, so that it needs less memory than the refused `patch` from the `active` part to `part`. Returns
+    /// whether that is possible.
+    ///
+    /// A large patch loses changed objects, and never unchanged ones. A small patch shows that the nodes are full, and so displaces
+    /// the newest large objects. That happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
+    pub(crate) fn relieve_memory(
+        &mut self,
+        active: &Part,
+        part: &Part,
+        patch: &Value,
+        is_lasting: bool,
+    ) -> bool {
+        let patch_bytes = Size::of_document(&patch["set"]).bytes;
+        if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
+            return self.retain_priorities(active, part)
+                || self.reject_larger_half(changed_bytes_by_owner(active, part, patch));
         }
-        let total: usize = by_owner.values().sum();
-        if total <= SMALL_NAMESPACE_MAX.bytes && !is_lasting {
-            return false;
-        }
-        let mut sizes: Vec<_> = by_owner.into_iter().map(|(owner, bytes)| (bytes, owner)).collect();
+        let document = part.complete_document().to_json();
+        let size = Size::of_document(&document);
+        is_lasting
+            && self.shrink_to(
+                Size { bytes: size.bytes.saturating_sub(patch_bytes), ..Size::PART_MAX },
+                part,
+                &document,
+                size,
+            )
+    }
+
+    /// Keeps the priorities of listeners that no longer need them, because their removal would rewrite every route.
+    fn retain_priorities(&mut self, active: &Part, part: &Part) -> bool {
+        let with_priorities = |part: &Part| -> HashSet<String> {
+            let routes = part.routes.iter().map(|route| &route.spec);
+            let routes =
+                routes.filter(|route| route.r#match.as_ref().is_some_and(|own| own.priority.is_some()));
+            routes.flat_map(|route| route.listeners.iter().cloned()).collect()
+        };
+        let before = self.prioritized_listeners.len();
+        self.prioritized_listeners.extend(&with_priorities(active) - &with_priorities(part));
+        self.revision = new_revision();
+        self.prioritized_listeners.len() > before
+    }
+
+    fn reject_larger_half(&mut self, bytes_by_owner: BTreeMap<&Owner, usize>) -> bool {
+        let total: usize = bytes_by_owner.values().sum();
+        let mut sizes: Vec<_> = bytes_by_owner.into_iter().map(|(owner, bytes)| (bytes, owner)).collect();
         sizes.sort_unstable();
         let (mut left, mut has_progress) = (total, false);
         while let Some((bytes, owner)) = sizes.pop().filter(|_| left > total / 2) {
@@ -181,6 +210,22 @@ impl Rejections {
         }
         has_progress
     }
+}
+
+/// Returns the size of the routes that `patch` sets for each new or edited object. One object can also change the routes of others.
+fn changed_bytes_by_owner<'a>(active: &Part, part: &'a Part, patch: &Value) -> BTreeMap<&'a Owner, usize> {
+    let unchanged: HashSet<u64> =
+        active.routes.iter().filter_map(|route| Some(route.owner.as_ref()?.revision)).collect();
+    let owners =
+        part.routes.iter().filter_map(|route| Some((route.spec.name.as_deref()?, route.owner.as_deref()?)));
+    let owners: HashMap<_, _> = owners.filter(|(_, owner)| !unchanged.contains(&owner.revision)).collect();
+    let mut by_owner = BTreeMap::new();
+    for route in patch["set"]["routes"].as_array().into_iter().flatten() {
+        if let Some(owner) = route["name"].as_str().and_then(|name| owners.get(name)) {
+            *by_owner.entry(*owner).or_default() += Size::of_json(route, ENTRY_OVERHEAD_BYTES).bytes;
+        }
+    }
+    by_owner
 }
 
 /// Returns the indexes of the objects that do not fit into `capacity`. `objects` has the namespace and size of each, oldest first.

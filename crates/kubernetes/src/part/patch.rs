@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use gogate_config::spec::{DocumentSpec, Map, RouteSpec};
+use gogate_config::spec::{DocumentSpec, Map, MatchSpec, RouteSpec};
 use serde_json::{Value, json};
 
 use super::output::{OwnedRoute, Part};
@@ -54,7 +54,16 @@ pub(crate) fn base_for_patch(active: &Value, new: &Part) -> Part {
     let route = |entry: &Value| {
         let name = entry["name"].as_str();
         let equal = positions.get(&name).filter(|position: &&usize| new_json["routes"][**position] == *entry);
-        let empty = || RouteSpec { name: name.map(str::to_owned), ..RouteSpec::default() };
+        // The stand-in still shows on which listeners the active part has priorities.
+        let empty = || RouteSpec {
+            name: name.map(str::to_owned),
+            listeners: serde_json::from_value(entry["listeners"].clone()).unwrap_or_default(),
+            r#match: Some(MatchSpec {
+                priority: serde_json::from_value(entry["match"]["priority"].clone()).ok(),
+                ..MatchSpec::default()
+            }),
+            ..RouteSpec::default()
+        };
         equal.map_or_else(
             || Arc::new(OwnedRoute { spec: empty(), owner: None }),
             |position| Arc::clone(&new.routes[*position]),

@@ -33,6 +33,8 @@ pub struct Rejections {
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
     forbidden_objects: BTreeSet<ObjectId>,
+    /// The listeners whose routes keep their priorities, because the nodes lack the memory to replace these routes.
+    pub(crate) prioritized_listeners: HashSet<String>,
     /// The gateway that has refused the entries.
     pub(crate) active: ActiveDocument,
     /// A random number that changes with every change of the rejections. It is 0 before the first rejection.
@@ -67,7 +69,7 @@ pub(super) fn match_same_requests(one: &RouteSpec, other: &RouteSpec) -> bool {
     one.listeners == other.listeners && one.r#match == other.r#match
 }
 
-fn new_revision() -> u64 {
+pub(super) fn new_revision() -> u64 {
     RandomState::new().hash_one(())
 }
 

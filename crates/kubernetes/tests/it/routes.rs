@@ -38,6 +38,14 @@ fn a_regex_ranks_between_exact_paths_and_prefixes() {
 }
 
 #[test]
+fn two_spellings_of_a_prefix_are_one_route_beside_a_regex() {
+    let mut cluster = Cluster::new();
+    let rules = [("PathPrefix", "/~admin"), ("PathPrefix", "/%7Eadmin"), ("RegularExpression", "/v[0-9]+")];
+    cluster.route("shop/users", &format!("[{}]", rules.map(|(kind, path)| path_rule(kind, path)).join(", ")));
+    assert_eq!(cluster.routes_of("shop/users").len(), 2);
+}
+
+#[test]
 fn every_character_that_the_api_allows_in_a_path_is_served() {
     for character in "-._~!$&()*+,;=:@".chars() {
         for path in [format!("/a/{character}b"), format!("/a{character}")] {
