@@ -22,9 +22,9 @@ class PodNetwork:
         self.hosts.write_text("127.0.0.1 localhost\n")
         # The script `run` has created a mount namespace, so the machine's own file is not affected.
         run(program("mount"), "--bind", self.hosts, "/etc/hosts")
-        configure(
-            [], f"link add {BRIDGE} type bridge", f"address add {self.router}/{self.prefix_length} dev {BRIDGE}", f"link set {BRIDGE} up"
-        )
+        # Without an address of its own, a bridge takes the lowest one of its ports, so a new Pod could invalidate the ARP entries of the others.
+        configure([], f"link add {BRIDGE} address 02:00:00:00:00:01 type bridge")
+        configure([], f"address add {self.router}/{self.prefix_length} dev {BRIDGE}", f"link set {BRIDGE} up")
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
 
     def add_pod(self, dns_name: str) -> tuple[str, list[str]]:
