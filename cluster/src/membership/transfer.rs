@@ -86,6 +86,9 @@ pub(super) async fn transfer_leadership(
         .map(|(id, status)| (status.draining, std::cmp::Reverse(matched.get(id).copied()), *id))
         .collect();
     candidates.sort_unstable();
+    if let (Some(to), [(true, ..)]) = (to, &candidates[..]) {
+        return Err(ManageError::Refused(format!("node {to} is draining: name another voter, or none")));
+    }
     let mut why = format!("no response from {}", describe_nodes(&membership, others));
     for (_, _, id) in candidates {
         match transfer_leadership_to(node, &membership, id, deadline).await {

@@ -109,6 +109,9 @@ fn drained_node_keeps_running_but_is_not_ready_or_leader() {
         other => Err(format!("{other:?}")),
     });
     await_serving(&cluster, other);
+    let (code, _, error) =
+        cluster.cli(Some(other), &["cluster", "transfer-leader", &format!("n{}", leader + 1)]);
+    assert!(code == Some(1) && error.contains("is draining"), "{error}");
     // A drained node still serves the admin API, and draining is idempotent.
     cluster.register(leader, "j", "echo", "127.0.0.1:1".parse().unwrap());
     assert_eq!(json(cluster.admin(leader), "POST", "/v1/node/drain", "").0, 200);
