@@ -544,6 +544,23 @@ fn sticky_cookie_pins_a_client_until_its_endpoint_is_removed() {
 }
 
 #[test]
+fn a_retry_that_fails_too_keeps_the_sticky_cookie() {
+    let [(first, first_count), (second, second_count)] = [RESPONSE_503; 2].map(counting_upstream);
+    let keys = "sticky: { cookie: sid }";
+    let gateway =
+        Gateway::start(&document(keys, "retries: { attempts: 1, on: ['503'] }", &[&first, &second]));
+    let send = |cookie: &str| {
+        let mut client = gateway.client();
+        client.send(&format!("GET / HTTP/1.1\r\nHost: a\r\nCookie: {cookie}\r\n\r\n"));
+        client.response()
+    };
+    let new_session = send("x=1");
+    let retried = send(new_session.field("set-cookie").unwrap().split_once("; ").unwrap().0);
+    assert_eq!([first_count, second_count].map(|count| count.load(Ordering::SeqCst)), [2, 2]);
+    assert_eq!(retried.field("set-cookie"), None);
+}
+
+#[test]
 fn sticky_cookie_pins_a_client_to_one_service_of_a_split() {
     let [old, new] = ["old", "new"].map(named_upstream);
     let gateway = single_worker_gateway(&yaml(&format!(

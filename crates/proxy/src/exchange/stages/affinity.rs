@@ -55,7 +55,9 @@ impl<'a> Affinity<'a> {
         view: &View,
         reply: &mut Reply,
     ) {
-        if let Some(endpoint) = endpoint {
+        // A request that fails at every endpoint must not take its session away from the endpoint that has the session's state.
+        let is_failed_retry = session.pinned.is_some() && reply.head.status.is_server_error();
+        if let Some(endpoint) = endpoint.filter(|_| !is_failed_retry) {
             let pin = self.service.sticky_cookie_value(endpoint);
             session.renew(pin, |other| is_in_use(other, view), &mut reply.head.headers);
         }
