@@ -160,6 +160,9 @@ fn translate_for_parent<'a>(
             continue;
         };
         resolver.report.has_running_listener = true;
+        if resolver.report.lost_host.is_none() {
+            resolver.report.lost_host = port.lost_host(listener, route, listeners);
+        }
         if is_http(route) {
             http::add_routes(&mut resolver, listener, port, shared_hosts);
         } else {

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::{
     part::{PartBuilder, names::entry_name, values::fixed_response},
-    resources::QualifiedName,
+    resources::{Kind, QualifiedName, object::Object, routes::Route},
+    status::Failure,
 };
 
 pub(super) struct Port<'a> {
@@ -48,10 +49,37 @@ impl<'a> Port<'a> {
     pub fn route_hosts(&self, listener: &ResolvedListener<'a>, route: &'a [String]) -> Vec<&'a str> {
         let own = listener.spec.hostname.as_str();
         let mut hosts = intersect(own, route);
-        hosts.retain(|host| {
-            !self.hostnames.iter().any(|other| *other != own && covers(own, other) && covers(other, host))
-        });
+        hosts.retain(|host| !self.hostnames.iter().any(|other| takes_host(other, own, host)));
         hosts
+    }
+
+    /// Reports the first host that `route` does not serve through `listener`, because the more specific listener of another object
+    /// receives its requests. `all` has the listeners of the Gateway and its ListenerSets.
+    pub fn lost_host(
+        &self,
+        listener: &ResolvedListener<'a>,
+        route: &Object<Route>,
+        all: &[ResolvedListener<'a>],
+    ) -> Option<Failure> {
+        let own = listener.spec.hostname.as_str();
+        let is_parent = |other: &ResolvedListener<'_>| {
+            let mut parents = route.spec.parent_refs.iter();
+            parents
+                .any(|parent| parent.target(Kind::Gateway, route.namespace()).as_ref() == Some(other.owner))
+        };
+        let mut rivals =
+            all.iter().filter(|other| other.owner != listener.owner && other.port() == listener.port());
+        rivals.find_map(|other| {
+            let name = other.spec.hostname.as_str();
+            let host = intersect(own, &route.spec.hostnames).into_iter().find(|host| takes_host(name, own, host))?;
+            (self.hostnames.contains(&name) && !is_parent(other)).then(|| {
+                let message = format!(
+                    "the listener `{}` of {} receives the requests for {host}, because its hostname is more specific",
+                    other.spec.name, other.owner
+                );
+                Failure::new("HostnameConflict", message)
+            })
+        })
     }
 
     /// Adds the gogate listener, unless none of the port's `listeners` can serve traffic.
@@ -141,6 +169,11 @@ impl<'a> Port<'a> {
             ..route
         }
     }
+}
+
+/// Returns whether the listener with the host name `other` receives the requests for `host` in place of the listener with the name `own`.
+fn takes_host(other: &str, own: &str, host: &str) -> bool {
+    other != own && covers(own, other) && covers(other, host)
 }
 
 /// Returns how a listener handles the TLS handshake.

@@ -12,6 +12,8 @@ pub(super) struct RouteReport {
     /// The first reference that could not be resolved.
     pub invalid_reference: Option<Failure>,
     pub has_running_listener: bool,
+    /// The first host of the route whose requests go to the listener of another object.
+    pub lost_host: Option<Failure>,
     /// The first problem of each invalid rule, by the index of the rule.
     invalid_rules: BTreeMap<usize, String>,
 }
@@ -46,7 +48,10 @@ impl RouteReport {
         let mut conditions = vec![
             Condition::unless("Accepted", refusal.as_ref()),
             Condition::unless("ResolvedRefs", self.invalid_reference.as_ref()),
-            Condition::unless("Programmed", refusal.as_ref().or(not_running.as_ref())),
+            Condition::unless(
+                "Programmed",
+                refusal.as_ref().or(not_running.as_ref()).or(self.lost_host.as_ref()),
+            ),
         ];
         conditions.extend(
             invalid

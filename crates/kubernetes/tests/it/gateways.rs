@@ -110,3 +110,24 @@ fn a_route_cannot_take_the_hosts_of_a_more_specific_listener() {
     assert_eq!(hosts, ["b.test"]);
     assert_eq!(cluster.routes_of("not-found")[0]["match"]["host"], "*.own.test");
 }
+
+#[test]
+fn a_route_reports_the_listener_set_that_takes_its_host() {
+    let mut cluster = Cluster::new();
+    let spec = "gatewayClassName: gogate, allowedListeners: { namespaces: { from: All } }";
+    cluster.add(
+        Kind::Gateway,
+        "shop/edge",
+        &format!("spec: {{ {spec}, listeners: [{{ name: web, protocol: HTTP, port: 80 }}] }}"),
+    );
+    let route = "spec: { parentRefs: [{ name: edge }], hostnames: [shop.apps.test], rules: [{ backendRefs: [{ name: old, port: 80 }] }] }";
+    cluster.add(Kind::HttpRoute, "shop/web", route);
+    for (host, expected) in [("blog.apps.test", "True Programmed"), ("*.apps.test", "False HostnameConflict")]
+    {
+        let listener = format!("{{ name: own, protocol: HTTP, port: 80, hostname: '{host}' }}");
+        let set =
+            format!("spec: {{ parentRef: {{ name: edge, namespace: shop }}, listeners: [{listener}] }}");
+        cluster.add(Kind::ListenerSet, "blog/own", &set);
+        assert_eq!(cluster.route_condition("shop/web", "Programmed"), expected, "{host}");
+    }
+}
