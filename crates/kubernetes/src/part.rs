@@ -19,6 +19,7 @@ mod patch;
 mod rejections;
 mod route_list;
 mod secrets;
+mod served;
 pub(crate) mod sources;
 mod units;
 
@@ -33,3 +34,4 @@ pub(crate) use patch::{base_for_patch, patch_between_parts};
 pub use rejections::Rejections;
 pub(crate) use route_list::RouteOutcome;
 pub(crate) use secrets::{DEFERRED_SECRET, KeyPair};
+pub(crate) use served::ServedEntries;

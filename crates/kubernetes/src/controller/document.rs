@@ -280,7 +280,7 @@ impl<'a> DocumentSync<'a> {
             patch = patch_between_parts(&applied.part, part);
             size_max = patch.as_ref().map(|patch| applied.size_max + Size::of_document(&patch["set"]));
         }
-        let size_max = size_max.filter(|size| size.fits_into(Size::PART_MAX));
+        let size_max = size_max.filter(|size| size.leaves_headroom());
         let Some(size_max) = size_max.or_else(|| self.gateway.rejections.measure_or_shrink(part)) else {
             return Ok(None);
         };
@@ -318,10 +318,11 @@ impl<'a> DocumentSync<'a> {
                 return Ok(None);
             }
         };
-        if self.lacks_memory_since.take().is_some()
+        self.lacks_memory_since = None;
+        if self.gateway.rejections.has_oversized_objects()
             && applied.as_ref().is_some_and(|old| routes < old.part.routes.len())
         {
-            // The new version of an edited object may fit now that its old version is gone.
+            // The removed routes may have made room for the objects that were left out.
             self.next_reload = Instant::now();
         }
         applied.into_iter().for_each(|replaced| self.cache.recycle(replaced.part.document));

@@ -217,11 +217,10 @@ impl<'a> SecretSync<'a> {
         failure
     }
 
-    /// Rejects the secrets of the newest objects in favour of older objects' secrets that the full store has refused. Returns whether
-    /// any secret was rejected.
+    /// Rejects the secrets of the newest objects in favour of the renewals of older objects that the full store has refused. An
+    /// object's additional secret displaces nothing. Returns whether any secret was rejected.
     fn make_space(&mut self, part: &Part, rejections: &mut Rejections) -> bool {
-        const REASON: &str =
-            "the gateway's secret store is full, and older objects take precedence; remove unused Secrets";
+        const REASON: &str = "the gateway's secret store is full, and the renewals of older objects take precedence; remove unused Secrets";
         if self.lacking_space.is_empty() {
             return false;
         }
@@ -241,7 +240,8 @@ impl<'a> SecretSync<'a> {
                     freed += bytes;
                     freed >= value.len()
                 });
-            let Some(last) = last.filter(|_| !self.frees_own_space(&name, part)) else {
+            let may_displace = owner.is_none() || rejections.active.uses_version_of(&name);
+            let Some(last) = last.filter(|_| may_displace && !self.frees_own_space(&name, part)) else {
                 self.awaiting_space.insert(name);
                 continue;
             };

@@ -10,6 +10,7 @@ use gogate_config::spec::Credential;
 use super::{
     names::{entry_name, label_prefix_of},
     output::Part,
+    served::ServedEntries,
 };
 use crate::resources::{Kind, QualifiedName};
 
@@ -26,6 +27,7 @@ pub(crate) struct ActiveDocument {
     pub other_secrets: BTreeSet<String>,
     /// The name of each key pair with each host for which it is served.
     pub served_hosts: HashSet<(String, String)>,
+    pub served_entries: ServedEntries,
     /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
     /// The kinds of which each watched namespace had objects when the document was read, with the namespace's name and UID.
@@ -33,8 +35,12 @@ pub(crate) struct ActiveDocument {
 }
 
 impl ActiveDocument {
-    /// Takes over the secrets of a part that has become active.
+    /// Takes over the entries and secrets of a part that has become active.
     pub fn record(&mut self, part: &Part) {
+        self.served_entries = ServedEntries::new(
+            part.routes.iter().filter_map(|route| route.spec.name.as_deref()),
+            part.stream_owners.iter().map(|stream| stream.server_name.as_str()),
+        );
         self.key_pairs.clone_from(&part.key_pairs);
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
@@ -56,6 +62,14 @@ impl ActiveDocument {
         names_with_label(&self.key_pairs, &secret.to_string()).first().copied()
     }
 
+    /// Returns whether the active part uses the stored secret `name`, or an earlier value of the same object.
+    pub fn uses_version_of(&self, name: &str) -> bool {
+        let prefix = label_prefix_of(name).unwrap_or(name);
+        [&self.key_pairs, &self.other_secrets]
+            .into_iter()
+            .any(|names| !versions(names, prefix, name.len()).is_empty())
+    }
+
     /// Returns the stored passwords or CA certificates with this label, or `None` if there are none or several.
     pub fn other_secret_labelled(&self, label: &str) -> Option<&String> {
         if let [name] = names_with_label(&self.other_secrets, label)[..] { Some(name) } else { None }
@@ -64,7 +78,11 @@ impl ActiveDocument {
 
 fn names_with_label<'a>(names: &'a BTreeSet<String>, label: &str) -> Vec<&'a String> {
     let example = entry_name(label, &());
-    let Some(prefix) = label_prefix_of(&example) else { return Vec::new() };
+    label_prefix_of(&example).map(|prefix| versions(names, prefix, example.len())).unwrap_or_default()
+}
+
+/// Returns the names that differ only in the hash after `prefix`.
+fn versions<'a>(names: &'a BTreeSet<String>, prefix: &str, length: usize) -> Vec<&'a String> {
     let following = names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-    following.take_while(|name| name.starts_with(prefix)).filter(|name| name.len() == example.len()).collect()
+    following.take_while(|name| name.starts_with(prefix)).filter(|name| name.len() == length).collect()
 }

@@ -1,5 +1,6 @@
-//! Decides which objects are left out when the part exceeds one of the gateway's limits. Older objects win, so that nothing
-//! that is added can displace what is already served. The only exception is a reserve for small namespaces, which others can borrow.
+//! Decides which objects are left out when the part exceeds one of the gateway's limits. Objects that are served win over those that
+//! are new or have grown much, and otherwise older objects win. The only exception is a reserve for small namespaces, which others
+//! can borrow.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -32,6 +33,8 @@ const ENTRY_OVERHEAD_BYTES: usize = 24;
 const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100 };
 /// The limit of a part is divided by this number to get the reserve for small objects.
 const RESERVE_DIVISOR: usize = 5;
+/// The limit of a part is divided by this number to get the capacity that new objects leave for the edits of served objects.
+const HEADROOM_DIVISOR: usize = 32;
 
 /// The size of a document or of one object's entries, in the two units that the gateway limits.
 #[derive(Debug, Clone, Copy, Default)]
@@ -43,7 +46,7 @@ pub(crate) struct Size {
 
 impl Size {
     /// A document may have 16,000 references. The rest is for the operator's parts.
-    pub const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000 };
+    const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000 };
 
     pub fn of_document(document: &Value) -> Self {
         let count = |section: &Value| {
@@ -59,8 +62,21 @@ impl Size {
         Self { bytes: text.len() + further_bytes, references: text.matches("\"${secret:").count() }
     }
 
-    pub fn fits_into(self, limit: Self) -> bool {
+    fn fits_into(self, limit: Self) -> bool {
         self.bytes <= limit.bytes && self.references <= limit.references
+    }
+
+    /// Returns whether a part of this size has the capacity for all its objects, including the new ones.
+    pub fn leaves_headroom(self) -> bool {
+        self.fits_into(Self::PART_MAX.without_headroom())
+    }
+
+    fn without_headroom(self) -> Self {
+        self.without(self.divided_by(HEADROOM_DIVISOR))
+    }
+
+    fn divided_by(self, divisor: usize) -> Self {
+        Self { bytes: self.bytes / divisor, references: self.references / divisor }
     }
 
     fn without(self, other: Self) -> Self {
@@ -93,8 +109,8 @@ impl<'a> RouteQuota<'a> {
     ) -> Result<(), String> {
         if rejections.is_oversized(object) {
             return Err(format!(
-                "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, or the gateway's memory, and older objects and small \
-                 namespaces take precedence; remove unused hosts and paths, or use prefixes and wildcards",
+                "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, or the gateway's memory, and the objects that \
+                 are already served take precedence; undo this object's growth, remove unused hosts and paths, or ask the gateway's operator",
                 Size::PART_MAX.bytes >> 20,
                 Size::PART_MAX.references
             ));
@@ -112,16 +128,18 @@ impl<'a> RouteQuota<'a> {
 }
 
 impl Rejections {
-    /// Rejects the secrets of the newest objects beyond `limit`, and returns whether there were any.
+    /// Rejects the secrets beyond `limit`, beginning with the new secrets of the newest objects. Returns whether there were any.
     pub(crate) fn record_excess_secrets(&mut self, part: &Part, limit: usize) -> bool {
         if part.secret_owners.len() <= limit {
             return false;
         }
-        let mut secrets: Vec<_> = part.secret_owners.iter().map(|(name, owner)| (owner, name)).collect();
+        let is_new = |name: &str, owner: &Option<_>| owner.is_some() && !self.active.uses_version_of(name);
+        let mut secrets: Vec<_> =
+            part.secret_owners.iter().map(|(name, owner)| (is_new(name, owner), owner, name)).collect();
         secrets.sort_unstable();
-        for (_, name) in secrets.into_iter().skip(limit) {
+        for (.., name) in secrets.into_iter().skip(limit) {
             let reason = format!(
-                "the Secret cannot be stored, because older objects have reached the limit of {limit} secrets"
+                "the Secret cannot be stored, because other objects have reached the limit of {limit} secrets"
             );
             self.record_entry(name, reason);
         }
@@ -132,24 +150,27 @@ impl Rejections {
     pub(crate) fn measure_or_shrink(&mut self, part: &Part) -> Option<Size> {
         let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
-        let has_shrunk =
-            !size.fits_into(Size::PART_MAX) && self.shrink_to(Size::PART_MAX, part, &document, size);
+        let has_shrunk = !size.leaves_headroom() && self.shrink_to(Size::PART_MAX, part, &document, size);
         (!has_shrunk).then_some(size)
     }
 
-    /// Rejects a fifth of a part that the gateway has refused as too large, because other parts leave less space than the limit.
-    /// Returns whether any object was rejected.
+    /// Shrinks a part that the gateway has refused as too large, because other parts leave less space than the limit. Rejects half of
+    /// the new objects, or a fifth of the part if there are none. Returns whether any object was rejected.
     pub(crate) fn shrink(&mut self, part: &Part) -> bool {
         let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
-        self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
+        let served = self.active.served_entries.served_objects(part);
+        let new = sizes_by_owner(part, &document).into_iter().filter(|(owner, _)| !served.contains(owner));
+        self.reject_larger_half(new.map(|(owner, size)| (owner, size.bytes)).collect())
+            || self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
 
     /// Changes the next translation, so that it needs less memory than the refused `patch` from the `active` part to `part`. Returns
     /// whether that is possible.
     ///
-    /// A large patch loses changed objects, and never unchanged ones. A small patch shows that the nodes are full, and so displaces
-    /// the newest large objects. That happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
+    /// A large patch loses its new objects first, then its edited ones, and never unchanged ones. A small patch shows that the nodes
+    /// are full. It loses the new objects of the namespaces that have already lost others, and then displaces the newest large objects.
+    /// That happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
     pub(crate) fn relieve_memory(
         &mut self,
         active: &Part,
@@ -157,10 +178,27 @@ impl Rejections {
         patch: &Value,
         is_lasting: bool,
     ) -> bool {
+        let served = self.active.served_entries.served_objects(part);
+        let revisions: HashSet<u64> =
+            active.routes.iter().filter_map(|route| Some(route.owner.as_ref()?.revision)).collect();
+        // One object can also change the routes of others.
+        let mut changed = patched_bytes_by_owner(part, patch);
+        changed.retain(|owner, _| !served.contains(owner) || !revisions.contains(&owner.revision));
+        let mut new = changed.clone();
+        new.retain(|owner, _| !served.contains(owner));
         let patch_bytes = Size::of_document(&patch["set"]).bytes;
+        if patch_bytes > SMALL_NAMESPACE_MAX.bytes && self.retain_priorities(active, part) {
+            return true;
+        }
+        if new.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes {
+            return self.reject_larger_half(new);
+        }
+        new.retain(|owner, _| self.oversized_namespaces.contains(&owner.id.name.namespace));
+        if self.reject_larger_half(new) {
+            return true;
+        }
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
-            return self.retain_priorities(active, part)
-                || self.reject_larger_half(changed_bytes_by_owner(active, part, patch));
+            return self.reject_larger_half(changed);
         }
         let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
@@ -187,12 +225,19 @@ impl Rejections {
         self.prioritized_listeners.len() > before
     }
 
-    fn reject_larger_half(&mut self, bytes_by_owner: BTreeMap<&Owner, usize>) -> bool {
-        let total: usize = bytes_by_owner.values().sum();
-        let mut sizes: Vec<_> = bytes_by_owner.into_iter().map(|(owner, bytes)| (bytes, owner)).collect();
+    /// Rejects objects with half of the bytes, beginning with the largest objects of the namespace that has the most.
+    fn reject_larger_half<'a>(&mut self, bytes_by_owner: BTreeMap<&'a Owner, usize>) -> bool {
+        let mut by_namespace = HashMap::<&str, usize>::new();
+        for (owner, bytes) in &bytes_by_owner {
+            *by_namespace.entry(&owner.id.name.namespace).or_default() += bytes;
+        }
+        let total: usize = by_namespace.values().sum();
+        let rank =
+            |(owner, bytes): (&'a Owner, usize)| (by_namespace[&*owner.id.name.namespace], bytes, owner);
+        let mut sizes: Vec<_> = bytes_by_owner.into_iter().map(rank).collect();
         sizes.sort_unstable();
         let (mut left, mut has_progress) = (total, false);
-        while let Some((bytes, owner)) = sizes.pop().filter(|_| left > total / 2) {
+        while let Some((_, bytes, owner)) = sizes.pop().filter(|_| left > total / 2) {
             has_progress |= self.record_oversized(owner);
             left -= bytes;
         }
@@ -202,23 +247,29 @@ impl Rejections {
     fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
         let sizes: Vec<_> = sizes_by_owner(part, document).into_iter().collect();
         let shared = sizes.iter().fold(total, |rest, (_, size)| rest.without(*size));
-        let objects: Vec<_> =
-            sizes.iter().map(|(owner, size)| (owner.id.name.namespace.as_str(), *size)).collect();
+        let served = self.active.served_entries.served_objects(part);
+        let claims: Vec<_> = (sizes.iter())
+            .map(|&(owner, size)| Claim {
+                namespace: &owner.id.name.namespace,
+                size,
+                is_served: served.contains(owner),
+            })
+            .collect();
         let mut has_progress = false;
-        for index in excess_objects(&objects, limit.without(shared)) {
+        for index in excess_objects(&claims, limit.without(shared)) {
             has_progress |= self.record_oversized(sizes[index].0);
         }
         has_progress
     }
 }
 
-/// Returns the size of the routes that `patch` sets for each new or edited object. One object can also change the routes of others.
-fn changed_bytes_by_owner<'a>(active: &Part, part: &'a Part, patch: &Value) -> BTreeMap<&'a Owner, usize> {
-    let unchanged: HashSet<u64> =
-        active.routes.iter().filter_map(|route| Some(route.owner.as_ref()?.revision)).collect();
-    let owners =
-        part.routes.iter().filter_map(|route| Some((route.spec.name.as_deref()?, route.owner.as_deref()?)));
-    let owners: HashMap<_, _> = owners.filter(|(_, owner)| !unchanged.contains(&owner.revision)).collect();
+/// Returns the size of the routes that `patch` sets for each object.
+fn patched_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Owner, usize> {
+    let owners: HashMap<_, _> = part
+        .routes
+        .iter()
+        .filter_map(|route| Some((route.spec.name.as_deref()?, route.owner.as_deref()?)))
+        .collect();
     let mut by_owner = BTreeMap::new();
     for route in patch["set"]["routes"].as_array().into_iter().flatten() {
         if let Some(owner) = route["name"].as_str().and_then(|name| owners.get(name)) {
@@ -228,13 +279,23 @@ fn changed_bytes_by_owner<'a>(active: &Part, part: &'a Part, patch: &Value) -> B
     by_owner
 }
 
-/// Returns the indexes of the objects that do not fit into `capacity`. `objects` has the namespace and size of each, oldest first.
-fn excess_objects(objects: &[(&str, Size)], capacity: Size) -> Vec<usize> {
-    let reserve =
-        Size { bytes: capacity.bytes / RESERVE_DIVISOR, references: capacity.references / RESERVE_DIVISOR };
+/// The capacity that one object needs.
+#[derive(Clone, Copy)]
+struct Claim<'a> {
+    namespace: &'a str,
+    size: Size,
+    /// Whether the gateway already serves the object at about this size.
+    is_served: bool,
+}
+
+/// Returns the indexes of the objects that do not fit into `capacity`. `claims` has the oldest object first.
+fn excess_objects(claims: &[Claim<'_>], capacity: Size) -> Vec<usize> {
+    let reserve = capacity.divided_by(RESERVE_DIVISOR);
     let (mut used, mut by_namespace, mut others) =
         (Size::default(), HashMap::<&str, Size>::new(), Vec::new());
-    for (index, &(namespace, size)) in objects.iter().enumerate() {
+    let mut order: Vec<_> = claims.iter().enumerate().collect();
+    order.sort_by_key(|(_, claim)| !claim.is_served);
+    for (index, &Claim { namespace, size, .. }) in order {
         let of_namespace = by_namespace.entry(namespace).or_default();
         *of_namespace = *of_namespace + size;
         if of_namespace.fits_into(SMALL_NAMESPACE_MAX) && (used + size).fits_into(reserve) {
@@ -244,9 +305,9 @@ fn excess_objects(objects: &[(&str, Size)], capacity: Size) -> Vec<usize> {
         }
     }
     others.retain(|index| {
-        let with_object = used + objects[*index].1;
-        let fits = with_object.fits_into(capacity);
-        used = if fits { with_object } else { used };
+        let Claim { size, is_served, .. } = claims[*index];
+        let fits = (used + size).fits_into(if is_served { capacity } else { capacity.without_headroom() });
+        used = if fits { used + size } else { used };
         !fits
     });
     others
@@ -318,15 +379,15 @@ mod tests {
                     bytes: random.random_range(1..5000) * scale,
                     references: random.random_range(0..8) * scale,
                 };
-                objects.push((namespace, size));
-                let own = objects.iter().filter(|object| object.0 == namespace);
+                objects.push(Claim { namespace, size, is_served: false });
+                let own = objects.iter().filter(|object| object.namespace == namespace);
                 let is_small =
-                    own.fold(Size::default(), |sum, object| sum + object.1).fits_into(SMALL_NAMESPACE_MAX);
+                    own.fold(Size::default(), |sum, object| sum + object.size).fits_into(SMALL_NAMESPACE_MAX);
                 let after = excess_objects(&objects, Size::PART_MAX);
                 let admitted = (0..objects.len()).filter(|index| !after.contains(index));
                 assert!(
                     admitted
-                        .fold(Size::default(), |sum, index| sum + objects[index].1)
+                        .fold(Size::default(), |sum, index| sum + objects[index].size)
                         .fits_into(Size::PART_MAX)
                 );
                 if is_small {
@@ -342,5 +403,19 @@ mod tests {
             rejections += before.len();
         }
         assert!(rejections > 1000, "only {rejections} objects were rejected");
+    }
+
+    #[test]
+    fn an_older_object_that_is_new_or_much_larger_leaves_headroom_for_the_edits_of_served_objects() {
+        let claim = |namespace, kib: usize, is_served| Claim {
+            namespace,
+            size: Size { bytes: kib << 10, references: 0 },
+            is_served,
+        };
+        let excess = |claims: [Claim<'_>; 2]| excess_objects(&claims, Size::PART_MAX);
+        assert_eq!(excess([claim("catalog", 5000, false), claim("shop", 4000, true)]), [0]);
+        assert_eq!(excess([claim("catalog", 4100, false), claim("shop", 4000, true)]), [0]);
+        assert_eq!(excess([claim("catalog", 3900, false), claim("shop", 4000, true)]), [0; 0]);
+        assert_eq!(excess([claim("catalog", 3900, true), claim("shop", 4200, true)]), [0; 0]);
     }
 }

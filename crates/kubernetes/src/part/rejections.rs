@@ -27,6 +27,8 @@ pub struct Rejections {
     services: HashMap<String, ServiceSpec>,
     /// The revisions of the objects that do not fit into the part.
     oversized: HashSet<u64>,
+    /// The namespaces of those objects.
+    pub(super) oversized_namespaces: HashSet<String>,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
@@ -153,7 +155,12 @@ impl Rejections {
     /// Returns `false` if the object was already recorded.
     pub(super) fn record_oversized(&mut self, owner: &Owner) -> bool {
         self.revision = new_revision();
+        self.oversized_namespaces.insert(owner.id.name.namespace.clone());
         self.oversized.insert(owner.revision)
+    }
+
+    pub(crate) fn has_oversized_objects(&self) -> bool {
+        !self.oversized.is_empty()
     }
 
     pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {

@@ -121,7 +121,7 @@ impl<S> Object<S> {
 }
 
 /// The object for which an entry of the document was generated. Older objects sort first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Owner {
     created: Option<Timestamp>,
     pub id: ObjectId,

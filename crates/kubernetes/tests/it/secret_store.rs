@@ -36,6 +36,14 @@ fn certificate_of(part: &Value, site: usize) -> &Value {
     &part["listeners"]["k8s.ingress-https"]["server_names"][format!("n{site}.shop.test")]["certificates"][0]
 }
 
+/// Gives the Ingress of a site the hosts `h0.siteN.test`, `h1.siteN.test` and so on.
+fn set_hosts(state: &mut MockState, site: usize, count: usize) {
+    let rules = &mut state.objects.get_mut("ingresses").unwrap()[site]["spec"]["rules"];
+    let with_host =
+        |number| json!({ "host": format!("h{number}.site{site}.test"), "http": rules[0]["http"] });
+    *rules = (0..count).map(with_host).collect();
+}
+
 fn has_event(state: &MockState, site: usize, text: &str) -> bool {
     state.events.iter().any(|event| event.starts_with(&format!("\"n{site}\"")) && event.contains(text))
 }
@@ -86,7 +94,7 @@ fn the_newest_ingress_lends_its_space_to_a_renewal_in_a_full_store() {
 }
 
 #[test]
-fn the_previous_certificate_of_a_newer_ingress_yields_to_an_older_ingress() {
+fn the_additional_secret_of_an_older_ingress_displaces_no_served_certificate() {
     let servers = servers_with_sites(2);
     let oldest = servers.update(|state| {
         state.secret_limit = Some((1, 409, "secret-store-full"));
@@ -101,8 +109,8 @@ fn the_previous_certificate_of_a_newer_ingress_yields_to_an_older_ingress() {
         secrets.push(oldest);
     });
     let _controller = servers.start_controller();
-    servers.wait_until(|state| state.parts.last().is_some_and(|part| certificate_of(part, 0).is_string()));
-    servers.update(|state| assert!(certificate_of(state.parts.last().unwrap(), 1).is_null()));
+    servers.wait_until(|state| has_event(state, 0, "no space"));
+    servers.update(|state| assert!(state.parts.iter().all(|part| certificate_of(part, 1).is_string())));
 }
 
 #[test]
@@ -227,16 +235,42 @@ fn a_served_certificate_stays_while_the_owner_of_its_host_waits_for_a_secret() {
 fn an_older_ingress_for_which_the_nodes_lack_memory_displaces_no_other() {
     let servers = servers_with_sites(3);
     servers.update(|state| {
-        let rules = &mut state.objects.get_mut("ingresses").unwrap()[0]["spec"]["rules"];
-        let with_host = |number| json!({ "host": format!("h{number}.test"), "http": rules[0]["http"] });
-        *rules = (0..1000).map(with_host).collect();
+        set_hosts(state, 0, 1000);
         state.routes_per_write_max = Some(100);
     });
     let _controller = servers.start_controller();
     servers.wait_until(|state| has_event(state, 0, "the gateway's memory"));
     let part = servers.update(|state| state.parts[0].to_string());
     assert_eq!(
-        ["h0.test", "n1.shop.test", "n2.shop.test"].map(|host| part.contains(host)),
+        ["h0.site0.test", "n1.shop.test", "n2.shop.test"].map(|host| part.contains(host)),
         [false, true, true]
     );
+}
+
+#[test]
+fn new_ingresses_yield_the_memory_to_the_edit_of_a_larger_one_that_is_served() {
+    const SITES: usize = 9;
+    let servers = servers_with_sites(SITES);
+    let newer = servers.update(|state| {
+        (0..SITES).for_each(|site| set_hosts(state, site, if site == 0 { 150 } else { 100 }));
+        state.objects.get_mut("ingresses").unwrap().split_off(1)
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        let ingresses = state.objects.get_mut("ingresses").unwrap();
+        ingresses[0]["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/proxy-read-timeout": "61" });
+        ingresses.extend(newer);
+        state.routes_per_write_max = Some(2 * state.parts[0]["routes"].as_array().unwrap().len());
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, SITES - 1, "the gateway's memory"));
+    servers.update(|state| {
+        assert!(
+            state.parts.len() > 1
+                && state.parts.iter().all(|part| part.to_string().contains("h0.site0.test"))
+        );
+    });
 }
