@@ -100,6 +100,13 @@ impl Sealed {
         &self.values
     }
 
+    /// Returns the number of bytes that further values may have together.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn free_bytes(&self) -> usize {
+        TOTAL_SECRET_BYTES_MAX.saturating_sub(self.values.values().map(|value| value.bytes.len()).sum())
+    }
+
     /// Returns whether replacing the key would destroy long-lived secrets, meaning those that backups
     /// include.
     #[must_use]

@@ -150,6 +150,22 @@ fn a_missing_secret_closes_only_its_routes_until_it_is_set() {
 }
 
 #[test]
+fn a_value_is_refused_if_it_would_not_leave_the_requested_space() {
+    let node = SecuredNode::start();
+    let store = |mib: usize| {
+        node.json(
+            "admin",
+            "PUT",
+            &format!("/v1/secrets/key?timeout=30s&keep_free={}", mib << 20),
+            SIGNING_SECRET,
+        )
+    };
+    let (status, refusal) = store(32);
+    assert_eq!((status, refusal["type"].as_str()), (409, Some("urn:gogate:problem:secret-store-full")));
+    assert_eq!(store(31).0, 200);
+}
+
+#[test]
 fn only_an_administrator_decides_where_a_secret_is_sent() {
     let node = SecuredNode::start();
     let document = r#"

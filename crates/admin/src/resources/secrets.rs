@@ -39,8 +39,8 @@ use crate::{
         invocation::Invocation,
         json_request_body, json_success,
         query::{
-            NAME_SCHEMA, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, path_parameter,
-            string_parameter, time_left,
+            NAME_SCHEMA, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
+            path_parameter, string_parameter, time_left,
         },
         trial_options::WATCH,
     },
@@ -71,6 +71,10 @@ pub(super) const CALLS: &[Call] = &[
         .with_parameters(&[
             SECRET_NAME,
             string_parameter("part", "The part whose tokens may use it. Empty for none, absent to keep it."),
+            integer_parameter(
+                "keep_free",
+                "Refuse the value unless this many bytes of the store remain free.",
+            ),
             WATCH,
             TIMEOUT_PARAMETER,
         ])
@@ -109,6 +113,14 @@ async fn grpc_list(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
 async fn http_put(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name, part) = (request.invocation, request.path_parameter()?, request.query.get("part")?);
     let body = read_body(request.body, BODY_BYTES_MAX, call.deadline).await?;
+    if let Some(reserved) = request.query.number("keep_free")? {
+        let free = call.context.cluster.read(|state| state.sealed().free_bytes());
+        if (free as u64) < reserved.saturating_add(body.len() as u64) {
+            return Err(ApiError::SecretStoreFull(format!(
+                "the secret store has {free} free bytes, of which {reserved} must remain free; delete unused secrets"
+            )));
+        }
+    }
     let (secret, unreached) = put(call, &name, part.as_deref(), &body).await?;
     Ok(with_unreached_header(json(StatusCode::OK, &secret), &unreached))
 }

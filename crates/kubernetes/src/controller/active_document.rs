@@ -9,7 +9,7 @@ use gogate_config::{
 
 use crate::{
     part::{
-        ActiveDocument, InheritedSplits, ServedEntries,
+        ActiveDocument, InheritedSplits,
         names::{PREFIX, protection_marker},
         sources::SOURCES_PREFIX,
     },
@@ -46,13 +46,9 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
         child(root, key).into_iter().for_each(|node| collect_own_secrets(node, &mut active.other_secrets));
     }
     active.other_secrets.retain(|name| !active.key_pairs.contains(name));
-    let server_names =
-        || section(root, "listeners").flat_map(|(_, listener)| section(listener, "server_names"));
-    active.served_entries = ServedEntries::new(
-        items(root, "routes").iter().filter_map(|route| text(route, "name")),
-        server_names().map(|(host, _)| host),
-    );
-    for (host, entry) in server_names() {
+    for (host, entry) in
+        section(root, "listeners").flat_map(|(_, listener)| section(listener, "server_names"))
+    {
         let pairs =
             items(entry, "certificates").iter().filter_map(|name| certificates.get(name.scalar_text()?));
         active.served_hosts.extend(pairs.map(|pair| ((*pair).to_owned(), host.to_owned())));
