@@ -18,7 +18,7 @@ use super::{
 use crate::{
     part::{PartBuilder, values::check_server_name},
     resources::{
-        Kind, ObjectId,
+        Kind, ObjectId, QualifiedName,
         gateway_api::{Address, ClientValidation, Gateway, ListenerSet},
         object::{Object, oldest_first},
         transport::Transport,
@@ -152,12 +152,13 @@ impl<'a> GatewayInstance<'a> {
     }
 
     fn report_status(&self, builder: &PartBuilder<'_>, feedback: &mut Feedback) {
+        let service = service_name(builder.settings, &self.object.id.name);
         let mut listener_sets = 0;
         for (set, refusal) in &self.listener_sets {
             let accepted = self.accepted_condition(&set.id, refusal.as_ref());
             listener_sets += usize::from(accepted.is_true);
             let programmed = if accepted.is_true {
-                Condition::unless("Programmed", None)
+                Condition::unless("Programmed", self.closed_port(builder, &set.id, &service).as_ref())
             } else {
                 Condition { r#type: "Programmed", ..accepted.clone() }
             };
@@ -170,7 +171,6 @@ impl<'a> GatewayInstance<'a> {
         }
 
         let Object { id, spec, .. } = self.object;
-        let service = service_name(builder.settings, &id.name);
         let addresses = builder.snapshot.service_addresses(&service);
         let accepted = self.accepted_condition(id, self.refusal.as_ref());
         let missing = spec
@@ -214,6 +214,27 @@ impl<'a> GatewayInstance<'a> {
             self.object,
             StatusDetails::Gateway { conditions, listeners, addresses, listener_sets },
         );
+    }
+
+    /// Reports the first port of a ListenerSet that the Gateway's Service lacks, for example because a quota refuses the Service.
+    fn closed_port(
+        &self,
+        builder: &PartBuilder<'_>,
+        set: &ObjectId,
+        service: &QualifiedName,
+    ) -> Option<Failure> {
+        let open = builder.snapshot.services.get(service)?.spec.ports.as_deref().unwrap_or_default();
+        let is_open = |port: &GatewayPort| {
+            open.iter()
+                .any(|own| own.port == i32::from(port.number) && Transport::of(own) == Some(port.transport))
+        };
+        let working = self.listeners_of(set).filter(|listener| listener.failure().is_none());
+        let closed = working.map(ResolvedListener::port).find(|port| !is_open(port))?;
+        let message = format!(
+            "Service {service} does not have the port {} yet; if that lasts, the status of {} has the cause",
+            closed.number, self.object.id
+        );
+        Some(Failure::new("Pending", message))
     }
 
     /// A Gateway or ListenerSet is accepted if at least one of its listeners works.

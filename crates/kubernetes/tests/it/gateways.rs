@@ -112,6 +112,22 @@ fn a_route_cannot_take_the_hosts_of_a_more_specific_listener() {
 }
 
 #[test]
+fn a_listener_set_is_not_programmed_while_the_service_lacks_its_port() {
+    let mut cluster = Cluster::new();
+    let spec = "gatewayClassName: gogate, allowedListeners: { namespaces: { from: All } }";
+    let listeners = |port: u16| format!("listeners: [{{ name: web, protocol: HTTP, port: {port} }}]");
+    cluster.add(Kind::Gateway, "shop/edge", &format!("spec: {{ {spec}, {} }}", listeners(80)));
+    let mut service = service_of(&cluster, "shop/edge");
+    let set = format!("spec: {{ parentRef: {{ name: edge, namespace: shop }}, {} }}", listeners(8080));
+    cluster.add(Kind::ListenerSet, "blog/own", &set);
+    for expected in ["False Pending", "True Programmed"] {
+        store_service(&mut cluster, &service);
+        assert_eq!(condition(&cluster.status(Kind::ListenerSet, "blog/own"), "Programmed"), expected);
+        service = service_of(&cluster, "shop/edge");
+    }
+}
+
+#[test]
 fn a_route_reports_the_listener_set_that_takes_its_host() {
     let mut cluster = Cluster::new();
     let spec = "gatewayClassName: gogate, allowedListeners: { namespaces: { from: All } }";
