@@ -90,7 +90,7 @@ impl Translator<'_> {
         for _ in 0..ATTEMPTS_MAX {
             let translation = self.translate(&rejections);
             if rejections.record_excess_secrets(&translation.part, SECRETS_MAX)
-                || rejections.measure_or_shrink(&translation.part).is_none()
+                || rejections.shrink_to_limit(&translation.part)
             {
                 continue;
             }

@@ -220,9 +220,12 @@ impl AdminApi {
         Ok(secrets.into_iter().map(|secret| secret.name).filter(|name| name.starts_with(PREFIX)).collect())
     }
 
-    pub async fn store_secret(&self, name: &str, value: &str) -> WriteResult {
-        let call =
-            Call { body: value.to_owned().into(), ..Call::new(Method::PUT, format!("/v1/secrets/{name}")) };
+    pub async fn store_secret(&self, name: &str, value: &str, keep_free: Option<usize>) -> WriteResult {
+        let query = keep_free.map(|bytes| format!("?keep_free={bytes}")).unwrap_or_default();
+        let call = Call {
+            body: value.to_owned().into(),
+            ..Call::new(Method::PUT, format!("/v1/secrets/{name}{query}"))
+        };
         self.write(call).await
     }
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     part::{
-        InheritedSplits, Part, PartBuilder, Rejections, TranslationCache, base_for_patch,
+        InheritedSplits, Part, PartBuilder, Rejections, ServedEntries, TranslationCache, base_for_patch,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
         patch_between_parts,
     },
@@ -280,10 +280,10 @@ impl<'a> DocumentSync<'a> {
             patch = patch_between_parts(&applied.part, part);
             size_max = patch.as_ref().map(|patch| applied.size_max + Size::of_document(&patch["set"]));
         }
-        let size_max = size_max.filter(|size| size.leaves_headroom());
-        let Some(size_max) = size_max.or_else(|| self.gateway.rejections.measure_or_shrink(part)) else {
+        let size_max = size_max.filter(|size| size.leaves_headroom()).unwrap_or_else(|| Size::of_part(part));
+        if !size_max.leaves_headroom() && self.rejections_at_limit().await?.shrink_to_limit(part) {
             return Ok(None);
-        };
+        }
         // The active part is unknown from here on, because a failed call may still take effect.
         let applied = self.applied.take();
         let activation =
@@ -293,8 +293,12 @@ impl<'a> DocumentSync<'a> {
                     Err(refusal) if refusal.is_out_of_memory() => {
                         let is_lasting =
                             self.lacks_memory_since.get_or_insert(started_at).elapsed() >= LASTING_SHORTAGE;
-                        let is_relieved =
-                            self.gateway.rejections.relieve_memory(&active.part, part, &patch, is_lasting);
+                        let is_relieved = self.rejections_at_limit().await?.relieve_memory(
+                            &active.part,
+                            part,
+                            &patch,
+                            is_lasting,
+                        );
                         self.applied = applied;
                         return if is_relieved { Ok(None) } else { Err(refusal.detail.into()) };
                     }
@@ -311,7 +315,7 @@ impl<'a> DocumentSync<'a> {
                 return self.read_active_part(part, refusal).await.map(|()| None);
             }
             Err(refusal) => {
-                if !(refusal.is_too_large() && self.gateway.rejections.shrink(part)) {
+                if !(refusal.is_too_large() && self.rejections_at_limit().await?.shrink(part)) {
                     self.record_refusal(part, &refusal)?;
                 }
                 self.applied = applied;
@@ -336,6 +340,15 @@ impl<'a> DocumentSync<'a> {
             }
         }
         Ok(Some((activation.version, size_max)))
+    }
+
+    /// Returns the rejections, after giving them the sizes of the active part by which they decide which objects to leave out.
+    async fn rejections_at_limit(&mut self) -> Result<&mut Rejections, Error> {
+        let rejections = &mut self.gateway.rejections;
+        if rejections.active.served_entries.is_none() {
+            rejections.active.served_entries = Some(ServedEntries::of(&self.admin.active_part().await?.0));
+        }
+        Ok(rejections)
     }
 
     /// Prepares a patch in place of the whole `part`, for which the nodes lack the memory. Fails if that has just been tried.

@@ -2,6 +2,8 @@
 //!
 //! A few new secrets are stored before the document that uses them. The gateway accepts only about 50 changes a second, so a larger
 //! number is deferred: the document is applied without them, and they are stored while the controller has nothing else to do.
+//!
+//! A renewed value is stored before its predecessor is deleted. Additional secrets therefore leave some space in the store.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -36,11 +38,16 @@ const CONCURRENT_WRITES: usize = 16;
 /// each addition makes the nodes compile the whole document.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 
+/// The space that only renewals may use.
+const RENEWAL_RESERVE_BYTES: usize = 256 << 10;
+
 struct NewSecret {
     name: String,
     value: String,
     /// The oldest object that uses the secret.
     owner: Option<Arc<Owner>>,
+    /// The number of bytes that must remain free in the store.
+    keep_free: Option<usize>,
 }
 
 pub(super) struct SecretSync<'a> {
@@ -53,13 +60,7 @@ pub(super) struct SecretSync<'a> {
     release_at: Option<Instant>,
     /// The stored secrets that the active part does not use.
     unused: Vec<String>,
-    /// The secrets that a full store has refused since the last translation.
-    lacking_space: Vec<NewSecret>,
-    /// The names of the refused secrets for which newer objects give up theirs.
-    displacing: Vec<String>,
-    /// The names of the secrets that were given up. A renewal frees their space again when its previous value is deleted.
-    displaced: Vec<String>,
-    /// The names of the refused secrets that displace nothing. They are submitted again after a deletion.
+    /// The names of the secrets that a full store has refused. They are submitted again after a deletion.
     awaiting_space: BTreeSet<String>,
     /// Whether a secret was deleted since `awaiting_space` was last submitted.
     has_deleted: bool,
@@ -74,9 +75,6 @@ impl<'a> SecretSync<'a> {
             backlog: VecDeque::new(),
             release_at: None,
             unused: Vec::new(),
-            lacking_space: Vec::new(),
-            displacing: Vec::new(),
-            displaced: Vec::new(),
             awaiting_space: BTreeSet::new(),
             has_deleted: false,
         }
@@ -94,11 +92,15 @@ impl<'a> SecretSync<'a> {
     pub async fn store(&mut self, part: &Part, rejections: &mut Rejections) -> Result<bool, Error> {
         self.unused.clear();
         self.backlog.retain(|secret| part.secret_owners.contains_key(&secret.name));
+        // Releases before 0.6.0 cannot keep space free.
+        let is_additional =
+            |name| !rejections.active.lacks_format_9 && !rejections.active.uses_version_of(name);
         let mut missing: Vec<_> = (part.secrets.iter().filter(|(name, _)| !self.stored.contains(*name)))
             .map(|(name, value)| NewSecret {
                 name: name.clone(),
                 value: value.clone(),
                 owner: part.secret_owners.get(name).cloned().flatten(),
+                keep_free: is_additional(name).then_some(RENEWAL_RESERVE_BYTES),
             })
             .collect();
         missing.sort_by(|one, other| one.owner.cmp(&other.owner));
@@ -117,8 +119,7 @@ impl<'a> SecretSync<'a> {
             let results = write_batch(self.admin, &missing).await;
             self.record(&mut missing, results, rejections)?;
         }
-        let has_displaced = self.make_space(part, rejections);
-        Ok(!has_displaced && names.iter().all(|name| self.stored.contains(name)))
+        Ok(names.iter().all(|name| self.stored.contains(name)))
     }
 
     /// Schedules the deletion of the secrets that `part`, which is now active, does not use.
@@ -139,13 +140,8 @@ impl<'a> SecretSync<'a> {
                 Err(error) => self.pause_after(&error).await,
             }
         }
-        if self.displacing.is_empty() && take(&mut self.has_deleted) {
-            self.displaced.extend(take(&mut self.awaiting_space));
-        }
-        // The displaced secrets get one more attempt, after the secrets for which they have made space.
-        let retried = if self.displacing.is_empty() { &mut self.displaced } else { &mut self.displacing };
-        if !retried.is_empty() {
-            return take(retried).iter().for_each(|name| rejections.forget_entry(name));
+        if take(&mut self.has_deleted) && !self.awaiting_space.is_empty() {
+            return take(&mut self.awaiting_space).iter().for_each(|name| rejections.forget_entry(name));
         }
         let Some(release_at) = self.release_at else { return pending().await };
         while !self.backlog.is_empty() && Instant::now() < release_at {
@@ -176,13 +172,6 @@ impl<'a> SecretSync<'a> {
         })
     }
 
-    /// Returns whether `name` replaces a value that is deleted once `part` is active, and so needs no other object's space. A previous
-    /// certificate stays in use instead.
-    fn frees_own_space(&self, name: &str, part: &Part) -> bool {
-        !part.key_pairs.contains(name)
-            && self.stored_versions(name).any(|previous| !part.secret_owners.contains_key(previous))
-    }
-
     /// Lets the translation use all secrets other than those of the backlog.
     fn release(&mut self, rejections: &mut Rejections) {
         rejections.set_deferred_secrets(self.backlog.iter().map(|secret| secret.name.clone()).collect());
@@ -206,7 +195,7 @@ impl<'a> SecretSync<'a> {
                         &secret.name,
                         format!("the gateway cannot store the Secret: {message}"),
                     );
-                    self.lacking_space.extend((cause == RefusalCause::StoreFull).then_some(secret));
+                    self.awaiting_space.extend((cause == RefusalCause::StoreFull).then_some(secret.name));
                 }
                 Err(error) => {
                     queue.push_front(secret);
@@ -215,43 +204,6 @@ impl<'a> SecretSync<'a> {
             }
         }
         failure
-    }
-
-    /// Rejects the secrets of the newest objects in favour of the renewals of older objects that the full store has refused. An
-    /// object's additional secret displaces nothing. Returns whether any secret was rejected.
-    fn make_space(&mut self, part: &Part, rejections: &mut Rejections) -> bool {
-        const REASON: &str = "the gateway's secret store is full, and the renewals of older objects take precedence; remove unused Secrets";
-        if self.lacking_space.is_empty() {
-            return false;
-        }
-        // The size of a previous certificate is unknown, so it is assumed to be enough.
-        let size = |name| part.secrets.get(name).map_or(usize::MAX / 2, String::len);
-        let mut holders: Vec<_> = (part.secret_owners.iter().filter(|(name, _)| self.stored.contains(*name)))
-            .filter_map(|(name, owner)| Some((owner.as_deref()?, name, size(name))))
-            .collect();
-        holders.sort_unstable();
-        self.lacking_space.sort_by(|one, other| one.owner.cmp(&other.owner));
-        let displacing_before = self.displacing.len();
-        for NewSecret { name, value, owner } in take(&mut self.lacking_space) {
-            let is_newer = |holder: &Owner| owner.as_ref().is_none_or(|own| own.is_older_than(holder));
-            let mut freed = 0;
-            let last =
-                holders.iter().rev().take_while(|holder| is_newer(holder.0)).position(|(.., bytes)| {
-                    freed += bytes;
-                    freed >= value.len()
-                });
-            let may_displace = owner.is_none() || rejections.active.uses_version_of(&name);
-            let Some(last) = last.filter(|_| may_displace && !self.frees_own_space(&name, part)) else {
-                self.awaiting_space.insert(name);
-                continue;
-            };
-            for (_, displaced, _) in holders.drain(holders.len() - 1 - last..) {
-                rejections.record_entry(displaced, REASON.into());
-                self.displaced.push(displaced.clone());
-            }
-            self.displacing.push(name);
-        }
-        self.displacing.len() > displacing_before
     }
 
     async fn pause_after(&self, error: &Error) {
@@ -266,5 +218,5 @@ impl<'a> SecretSync<'a> {
 
 async fn write_batch(admin: &AdminApi, queue: &VecDeque<NewSecret>) -> Vec<WriteResult> {
     let batch = queue.iter().take(CONCURRENT_WRITES);
-    join_all(batch.map(|secret| admin.store_secret(&secret.name, &secret.value))).await
+    join_all(batch.map(|secret| admin.store_secret(&secret.name, &secret.value, secret.keep_free))).await
 }

@@ -27,7 +27,8 @@ pub(crate) struct ActiveDocument {
     pub other_secrets: BTreeSet<String>,
     /// The name of each key pair with each host for which it is served.
     pub served_hosts: HashSet<(String, String)>,
-    pub served_entries: ServedEntries,
+    /// Is `None` until a limit is reached, because measuring the active part takes time.
+    pub served_entries: Option<ServedEntries>,
     /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
     /// The kinds of which each watched namespace had objects when the document was read, with the namespace's name and UID.
@@ -35,12 +36,9 @@ pub(crate) struct ActiveDocument {
 }
 
 impl ActiveDocument {
-    /// Takes over the entries and secrets of a part that has become active.
+    /// Takes over the secrets of a part that has become active.
     pub fn record(&mut self, part: &Part) {
-        self.served_entries = ServedEntries::new(
-            part.routes.iter().filter_map(|route| route.spec.name.as_deref()),
-            part.stream_owners.iter().map(|stream| stream.server_name.as_str()),
-        );
+        self.served_entries = None;
         self.key_pairs.clone_from(&part.key_pairs);
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();

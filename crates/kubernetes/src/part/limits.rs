@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::{
     output::{OwnedRoute, Part},
     rejections::{Rejections, new_revision},
+    served::{Growth, ServedEntries},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -47,6 +48,10 @@ pub(crate) struct Size {
 impl Size {
     /// A document may have 16,000 references. The rest is for the operator's parts.
     const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000 };
+
+    pub fn of_part(part: &Part) -> Self {
+        Self::of_document(&part.complete_document().to_json())
+    }
 
     pub fn of_document(document: &Value) -> Self {
         let count = |section: &Value| {
@@ -146,12 +151,11 @@ impl Rejections {
         true
     }
 
-    /// Returns the size of the part. Returns `None` if the part is too large, and objects were rejected for that reason.
-    pub(crate) fn measure_or_shrink(&mut self, part: &Part) -> Option<Size> {
+    /// Rejects the objects that do not fit into the part, and returns whether there were any.
+    pub(crate) fn shrink_to_limit(&mut self, part: &Part) -> bool {
         let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
-        let has_shrunk = !size.leaves_headroom() && self.shrink_to(Size::PART_MAX, part, &document, size);
-        (!has_shrunk).then_some(size)
+        !size.leaves_headroom() && self.shrink_to(Size::PART_MAX, part, &document, size)
     }
 
     /// Shrinks a part that the gateway has refused as too large, because other parts leave less space than the limit. Rejects half of
@@ -159,8 +163,9 @@ impl Rejections {
     pub(crate) fn shrink(&mut self, part: &Part) -> bool {
         let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
-        let served = self.active.served_entries.served_objects(part);
-        let new = sizes_by_owner(part, &document).into_iter().filter(|(owner, _)| !served.contains(owner));
+        let growth_of = self.growth_of(part, &document);
+        let new =
+            sizes_by_owner(part, &document).into_iter().filter(|(owner, _)| !growth_of(owner).is_served());
         self.reject_larger_half(new.map(|(owner, size)| (owner, size.bytes)).collect())
             || self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
@@ -178,14 +183,15 @@ impl Rejections {
         patch: &Value,
         is_lasting: bool,
     ) -> bool {
-        let served = self.active.served_entries.served_objects(part);
+        let document = part.complete_document().to_json();
+        let growth_of = self.growth_of(part, &document);
         let revisions: HashSet<u64> =
             active.routes.iter().filter_map(|route| Some(route.owner.as_ref()?.revision)).collect();
         // One object can also change the routes of others.
         let mut changed = patched_bytes_by_owner(part, patch);
-        changed.retain(|owner, _| !served.contains(owner) || !revisions.contains(&owner.revision));
+        changed.retain(|owner, _| !growth_of(owner).is_served() || !revisions.contains(&owner.revision));
         let mut new = changed.clone();
-        new.retain(|owner, _| !served.contains(owner));
+        new.retain(|owner, _| !growth_of(owner).is_served());
         let patch_bytes = Size::of_document(&patch["set"]).bytes;
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes && self.retain_priorities(active, part) {
             return true;
@@ -200,7 +206,6 @@ impl Rejections {
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
             return self.reject_larger_half(changed);
         }
-        let document = part.complete_document().to_json();
         let size = Size::of_document(&document);
         is_lasting
             && self.shrink_to(
@@ -209,6 +214,14 @@ impl Rejections {
                 &document,
                 size,
             )
+    }
+
+    /// Returns a function that compares an object of `part` with the active part. Without an active part, all objects are new.
+    fn growth_of<'a>(&self, part: &'a Part, document: &Value) -> impl Fn(&Owner) -> Growth + use<'a> {
+        let nothing = ServedEntries::default();
+        let by_owner =
+            self.active.served_entries.as_ref().unwrap_or(&nothing).growth_by_owner(part, document);
+        move |owner| by_owner.get(owner).copied().unwrap_or(Growth::New)
     }
 
     /// Keeps the priorities of listeners that no longer need them, because their removal would rewrite every route.
@@ -247,12 +260,12 @@ impl Rejections {
     fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
         let sizes: Vec<_> = sizes_by_owner(part, document).into_iter().collect();
         let shared = sizes.iter().fold(total, |rest, (_, size)| rest.without(*size));
-        let served = self.active.served_entries.served_objects(part);
+        let growth_of = self.growth_of(part, document);
         let claims: Vec<_> = (sizes.iter())
             .map(|&(owner, size)| Claim {
                 namespace: &owner.id.name.namespace,
                 size,
-                is_served: served.contains(owner),
+                growth: growth_of(owner),
             })
             .collect();
         let mut has_progress = false;
@@ -284,8 +297,7 @@ fn patched_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Own
 struct Claim<'a> {
     namespace: &'a str,
     size: Size,
-    /// Whether the gateway already serves the object at about this size.
-    is_served: bool,
+    growth: Growth,
 }
 
 /// Returns the indexes of the objects that do not fit into `capacity`. `claims` has the oldest object first.
@@ -294,7 +306,7 @@ fn excess_objects(claims: &[Claim<'_>], capacity: Size) -> Vec<usize> {
     let (mut used, mut by_namespace, mut others) =
         (Size::default(), HashMap::<&str, Size>::new(), Vec::new());
     let mut order: Vec<_> = claims.iter().enumerate().collect();
-    order.sort_by_key(|(_, claim)| !claim.is_served);
+    order.sort_by_key(|(_, claim)| claim.growth);
     for (index, &Claim { namespace, size, .. }) in order {
         let of_namespace = by_namespace.entry(namespace).or_default();
         *of_namespace = *of_namespace + size;
@@ -305,8 +317,9 @@ fn excess_objects(claims: &[Claim<'_>], capacity: Size) -> Vec<usize> {
         }
     }
     others.retain(|index| {
-        let Claim { size, is_served, .. } = claims[*index];
-        let fits = (used + size).fits_into(if is_served { capacity } else { capacity.without_headroom() });
+        let Claim { size, growth, .. } = claims[*index];
+        let fits =
+            (used + size).fits_into(if growth.is_served() { capacity } else { capacity.without_headroom() });
         used = if fits { used + size } else { used };
         !fits
     });
@@ -379,7 +392,7 @@ mod tests {
                     bytes: random.random_range(1..5000) * scale,
                     references: random.random_range(0..8) * scale,
                 };
-                objects.push(Claim { namespace, size, is_served: false });
+                objects.push(Claim { namespace, size, growth: Growth::New });
                 let own = objects.iter().filter(|object| object.namespace == namespace);
                 let is_small =
                     own.fold(Size::default(), |sum, object| sum + object.size).fits_into(SMALL_NAMESPACE_MAX);
@@ -407,15 +420,17 @@ mod tests {
 
     #[test]
     fn an_older_object_that_is_new_or_much_larger_leaves_headroom_for_the_edits_of_served_objects() {
-        let claim = |namespace, kib: usize, is_served| Claim {
+        let claim = |namespace, kib: usize, growth| Claim {
             namespace,
             size: Size { bytes: kib << 10, references: 0 },
-            is_served,
+            growth,
         };
         let excess = |claims: [Claim<'_>; 2]| excess_objects(&claims, Size::PART_MAX);
-        assert_eq!(excess([claim("catalog", 5000, false), claim("shop", 4000, true)]), [0]);
-        assert_eq!(excess([claim("catalog", 4100, false), claim("shop", 4000, true)]), [0]);
-        assert_eq!(excess([claim("catalog", 3900, false), claim("shop", 4000, true)]), [0; 0]);
-        assert_eq!(excess([claim("catalog", 3900, true), claim("shop", 4200, true)]), [0; 0]);
+        let shop = |kib, growth| claim("shop", kib, growth);
+        assert_eq!(excess([claim("catalog", 5000, Growth::Large), shop(4000, Growth::None)]), [0]);
+        assert_eq!(excess([claim("catalog", 4100, Growth::New), shop(4000, Growth::None)]), [0]);
+        assert_eq!(excess([claim("catalog", 3900, Growth::New), shop(4000, Growth::None)]), [0; 0]);
+        assert_eq!(excess([claim("catalog", 3900, Growth::None), shop(4200, Growth::Modest)]), [0; 0]);
+        assert_eq!(excess([claim("catalog", 4200, Growth::Modest), shop(4000, Growth::None)]), [0]);
     }
 }

@@ -1,59 +1,124 @@
 //! Distinguishes the objects that the gateway already serves from those that need new capacity.
 //!
-//! The comparison uses only the names in the active document, so that a restarted controller comes to the same result.
+//! The comparison uses only the active part as the gateway reports it, so that a restarted controller comes to the same result.
 
-use std::collections::{HashMap, HashSet};
+use std::{
+    collections::{HashMap, HashSet},
+    hash::Hash,
+};
+
+use serde_json::Value;
 
 use super::output::Part;
 use crate::resources::object::Owner;
 
-/// A served object may double its routes, up to this number of further routes, before it competes with the new objects.
-const MODEST_GROWTH_MAX: usize = 100;
+/// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
+const MODEST_GROWTH_BYTES_MAX: usize = 64 << 10;
 
-/// The number of routes with each label in the active part, and the server names of its listeners.
+/// How an object compares with its version in the active part. The earlier variants take precedence at a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Growth {
+    None,
+    Modest,
+    Large,
+    New,
+}
+
+impl Growth {
+    /// Returns whether the gateway already serves the object at about its present size.
+    pub fn is_served(self) -> bool {
+        self <= Self::Modest
+    }
+}
+
+/// The sizes of the active part's routes by label, and the server names of its listeners.
 #[derive(Default)]
 pub(crate) struct ServedEntries {
-    routes_by_label: HashMap<String, usize>,
+    bytes_by_label: HashMap<String, usize>,
     server_names: HashSet<String>,
 }
 
-/// Returns a generated name without its hash. The label of a route begins with the name of its object.
-fn label_of(name: &str) -> &str {
-    name.rsplit_once('.').map_or(name, |(label, _hash)| label)
+impl ServedEntries {
+    pub fn of(active: &Value) -> Self {
+        let listeners = active["listeners"].as_object().into_iter().flat_map(|all| all.values());
+        let server_names = listeners.filter_map(|listener| listener["server_names"].as_object());
+        Self {
+            bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
+            server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
+        }
+    }
+
+    /// Returns the growth of each object that has entries in `part`. `document` is the JSON of that part.
+    pub(super) fn growth_by_owner<'a>(&self, part: &'a Part, document: &Value) -> HashMap<&'a Owner, Growth> {
+        let by_label =
+            route_bytes(document, |index, label| Some((part.routes[index].owner.as_deref()?, label)));
+        let routes = by_label.into_iter().map(|((owner, label), bytes)| {
+            (owner, bytes, self.bytes_by_label.get(label).copied().unwrap_or(0))
+        });
+        let streams = part.stream_owners.iter().map(|stream| {
+            let bytes = document["listeners"][&stream.listener]["server_names"][&stream.server_name]
+                .to_string()
+                .len();
+            (&*stream.owner, bytes, if self.server_names.contains(&stream.server_name) { bytes } else { 0 })
+        });
+        let mut totals = HashMap::<&Owner, (usize, usize)>::new();
+        for (owner, bytes, active_bytes) in routes.chain(streams) {
+            let (new, active) = totals.entry(owner).or_default();
+            *new += bytes;
+            *active += active_bytes;
+        }
+        let mut objects: Vec<_> = totals
+            .into_iter()
+            .map(|(owner, (new, active))| (new.saturating_sub(active), owner, active))
+            .collect();
+        objects.sort_unstable();
+        let mut by_namespace = HashMap::<&str, usize>::new();
+        let classify = |(added, owner, active): (usize, &'a Owner, usize)| {
+            if active == 0 {
+                return (owner, Growth::New);
+            }
+            let of_namespace = by_namespace.entry(&owner.id.name.namespace).or_default();
+            *of_namespace += added;
+            let growth = match *of_namespace {
+                0 => Growth::None,
+                1..=MODEST_GROWTH_BYTES_MAX => Growth::Modest,
+                _ => Growth::Large,
+            };
+            (owner, growth)
+        };
+        objects.into_iter().map(classify).collect()
+    }
 }
 
-impl ServedEntries {
-    pub fn new<'a>(
-        routes: impl Iterator<Item = &'a str>,
-        server_names: impl Iterator<Item = &'a str>,
-    ) -> Self {
-        let mut routes_by_label = HashMap::<String, usize>::new();
-        for labels in Vec::from_iter(routes.map(label_of)).chunk_by(|one, next| one == next) {
-            *routes_by_label.entry(labels[0].to_owned()).or_default() += labels.len();
-        }
-        Self { routes_by_label, server_names: server_names.map(str::to_owned).collect() }
-    }
-
-    /// Returns the objects of `part` that are served now, and have grown at most modestly.
-    pub fn served_objects<'a>(&self, part: &'a Part) -> HashSet<&'a Owner> {
-        let mut routes = HashMap::<(&Owner, &str), usize>::new();
-        for route in &part.routes {
-            if let Some((owner, name)) = route.owner.as_deref().zip(route.spec.name.as_deref()) {
-                *routes.entry((owner, label_of(name))).or_default() += 1;
+/// Adds up the sizes of a document's routes, with the policies and services that they use. `group_of` receives the index of a route
+/// and its label, which is its name without the hash and contains the name of its object.
+fn route_bytes<'a, G: Clone + Eq + Hash>(
+    document: &'a Value,
+    group_of: impl Fn(usize, &'a str) -> Option<G>,
+) -> HashMap<G, usize> {
+    let items = |list: &'a Value| list.as_array().into_iter().flatten();
+    let (mut sizes, mut counted) = (HashMap::<G, usize>::new(), HashSet::new());
+    for (index, route) in items(&document["routes"]).enumerate() {
+        let label = route["name"].as_str().and_then(|name| name.rsplit_once('.'));
+        let Some(group) = label.and_then(|(label, _hash)| group_of(index, label)) else { continue };
+        // The regular expression of any other object can give all routes a priority, which is no growth of their own.
+        let mut own = route.clone();
+        let mut conditions = own.as_object_mut().and_then(|keys| keys.remove("match")).unwrap_or_default();
+        conditions.as_object_mut().map(|keys| keys.remove("priority"));
+        let condition_bytes =
+            conditions.as_object().into_iter().flatten().map(|(_, value)| value.to_string().len());
+        let mut bytes = own.to_string().len() + condition_bytes.sum::<usize>();
+        for target in items(&route["split"]).chain([route]) {
+            let policies = items(&target["policies"]).map(|name| ("policies", name));
+            for (section, name) in policies.chain([("services", &target["service"])]) {
+                if let Some(name) =
+                    name.as_str().filter(|name| counted.insert((group.clone(), section, *name)))
+                {
+                    bytes += document[section][name].to_string().len();
+                }
             }
         }
-        let routes = routes.into_iter().map(|((owner, label), count)| {
-            (owner, count, self.routes_by_label.get(label).map_or(0, |active| count.min(*active)))
-        });
-        let streams = (part.stream_owners.iter())
-            .map(|stream| (&*stream.owner, 1, usize::from(self.server_names.contains(&stream.server_name))));
-        let mut totals = HashMap::<&Owner, (usize, usize)>::new();
-        for (owner, count, served) in routes.chain(streams) {
-            let (retained, added) = totals.entry(owner).or_default();
-            *retained += served;
-            *added += count - served;
-        }
-        totals.retain(|_, (retained, added)| *added <= MODEST_GROWTH_MAX.min(*retained));
-        totals.into_keys().collect()
+        *sizes.entry(group).or_default() += bytes;
     }
+    sizes
 }

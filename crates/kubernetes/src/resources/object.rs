@@ -132,11 +132,6 @@ impl Owner {
     pub fn of<S>(object: &Object<S>) -> Arc<Self> {
         Arc::new(Self { created: object.created, id: object.id.clone(), revision: object.revision })
     }
-
-    /// Unlike a comparison, this ignores the revisions, so that no object is older than itself.
-    pub fn is_older_than(&self, other: &Self) -> bool {
-        (self.created, &self.id) < (other.created, &other.id)
-    }
 }
 
 /// Sorts objects by age and then by name. In a conflict, the earlier object in this order wins.

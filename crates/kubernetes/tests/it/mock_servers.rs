@@ -34,6 +34,8 @@ pub struct MockState {
     pub secrets: BTreeSet<String>,
     /// The number of secrets at which the store refuses more, and the status and type of that refusal.
     pub secret_limit: Option<(usize, u16, &'static str)>,
+    /// The number of further secrets that fit if their writes keep no space free.
+    pub reserved_secrets: usize,
     /// The number of routes in one write beyond which the gateway lacks memory. With this limit, patches are accepted too.
     pub routes_per_write_max: Option<usize>,
     /// The messages of the events, each after the name of its object.
@@ -134,7 +136,7 @@ impl MockServers {
         let body = serde_json::from_slice(&body).unwrap_or_default();
         let (status, body) = self.update(|state| {
             if path.starts_with("/v1/") {
-                state.respond_as_gateway(method, path, body)
+                state.respond_as_gateway(method, path, query, body)
             } else {
                 state.respond_as_kubernetes(method, path, query, body)
             }
@@ -188,11 +190,12 @@ impl MockState {
         }
     }
 
-    fn respond_as_gateway(&mut self, method: &str, path: &str, body: Value) -> (u16, Value) {
+    fn respond_as_gateway(&mut self, method: &str, path: &str, query: &str, body: Value) -> (u16, Value) {
         if let Some(name) = path.strip_prefix("/v1/secrets/") {
+            let reserved = if query.contains("keep_free") { 0 } else { self.reserved_secrets };
             match self.secret_limit {
                 _ if method == "DELETE" => _ = self.secrets.remove(name),
-                Some((limit, status, kind)) if self.secrets.len() >= limit => {
+                Some((limit, status, kind)) if self.secrets.len() >= limit + reserved => {
                     return (
                         status,
                         json!({ "type": format!("urn:gogate:problem:{kind}"), "detail": "no space" }),
@@ -211,17 +214,20 @@ impl MockState {
                 );
             }
             (Some(_), _) if method == "PATCH" => {
-                return self.respond_as_gateway("PUT", path, written.clone());
+                return self.respond_as_gateway("PUT", path, query, written.clone());
             }
             _ => {}
         }
         match (method, path) {
             ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),
-            ("GET", "/v1/cluster") => (200, json!({ "format": 8 })),
+            ("GET", "/v1/cluster") => (200, json!({ "format": 9 })),
             ("GET", "/v1/secrets") => {
                 (200, self.secrets.iter().map(|name| json!({ "name": name })).collect())
             }
             ("GET", "/v1/services") => (200, json!([])),
+            ("GET", "/v1/config") if !self.parts.is_empty() => {
+                (200, with_part_keys(self.parts.last().unwrap()))
+            }
             ("GET", _) => self.parts.last().map_or((404, json!({})), |part| (200, part.clone())),
             ("PUT" | "DELETE", "/v1/config/parts/kubernetes") => {
                 self.parts.push(body);
@@ -236,6 +242,22 @@ impl MockState {
             _ => (412, json!({})),
         }
     }
+}
+
+/// Returns the whole document, in which each entry names its part.
+fn with_part_keys(part: &Value) -> Value {
+    let mut document = part.clone();
+    for section in document.as_object_mut().into_iter().flat_map(|sections| sections.values_mut()) {
+        let entries: Vec<_> = match section {
+            Value::Array(routes) => routes.iter_mut().collect(),
+            Value::Object(entries) => entries.values_mut().collect(),
+            _ => continue,
+        };
+        for entry in entries {
+            entry["part"] = json!("kubernetes");
+        }
+    }
+    document
 }
 
 impl Drop for Controller {

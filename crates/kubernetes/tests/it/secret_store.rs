@@ -61,35 +61,26 @@ fn a_refused_secret_concerns_only_its_own_ingress() {
 }
 
 #[test]
-fn the_newest_ingress_lends_its_space_to_a_renewal_in_a_full_store() {
-    let servers = servers_with_sites(3);
-    servers.update(|state| state.secret_limit = Some((3, 409, "secret-store-full")));
+fn additional_secrets_leave_space_for_a_renewal() {
+    let servers = servers_with_sites(4);
+    servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((3, 409, "secret-store-full")), 1);
+    });
     let controller = servers.start_controller();
     servers.wait_until(|state| !state.parts.is_empty());
     drop(controller);
-    // The renewed value is the shorter one, so that one other secret makes enough space.
-    servers.update(|state| {
-        let mut pair = key_pair();
-        let length = |pair: &Value| pair.to_string().len();
-        while length(&pair) > length(&state.objects["secrets"][2]["stringData"]) {
-            pair = key_pair();
-        }
-        state.objects.get_mut("secrets").unwrap()[0]["stringData"] = pair;
-    });
+    let served: Vec<_> = servers
+        .update(|state| (0..4).filter(|site| certificate_of(&state.parts[0], *site).is_string()).collect());
+    assert_eq!(served.len(), 3);
+    servers.update(|state| state.objects.get_mut("secrets").unwrap()[served[0]]["stringData"] = key_pair());
     let _controller = servers.start_controller();
-    let is_renewed = |state: &MockState| {
-        certificate_of(state.parts.last().unwrap(), 0) != certificate_of(&state.parts[0], 0)
-    };
-    servers
-        .wait_until(|state| is_renewed(state) && certificate_of(state.parts.last().unwrap(), 2).is_string());
+    servers.wait_until(|state| {
+        certificate_of(state.parts.last().unwrap(), served[0]) != certificate_of(&state.parts[0], served[0])
+    });
     servers.update(|state| {
         assert!(
-            state
-                .parts
-                .iter()
-                .all(|part| certificate_of(part, 0).is_string() && certificate_of(part, 1).is_string())
+            state.parts.iter().all(|part| served.iter().all(|site| certificate_of(part, *site).is_string()))
         );
-        assert_eq!(state.secrets.len(), 3);
     });
 }
 
@@ -272,5 +263,43 @@ fn new_ingresses_yield_the_memory_to_the_edit_of_a_larger_one_that_is_served() {
             state.parts.len() > 1
                 && state.parts.iter().all(|part| part.to_string().contains("h0.site0.test"))
         );
+    });
+}
+
+#[test]
+fn an_older_ingress_whose_routes_grow_beyond_the_part_displaces_no_served_one() {
+    let servers = servers_with_sites(2);
+    servers.update(|state| {
+        for site in 0..2 {
+            set_hosts(state, site, 40);
+            for rule in
+                state.objects.get_mut("ingresses").unwrap()[site]["spec"]["rules"].as_array_mut().unwrap()
+            {
+                let paths = &mut rule["http"]["paths"];
+                let with_path = |number| {
+                    let mut path = paths[0].clone();
+                    path["path"] = json!(format!("/{number}{}", "x".repeat(900)));
+                    path
+                };
+                *paths = (0..80).map(with_path).collect();
+            }
+        }
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        assert!(state.parts[0].to_string().contains("h0.site1.test"));
+        // These policies enlarge each route, but add none.
+        state.objects.get_mut("ingresses").unwrap()[0]["metadata"]["annotations"] = json!({
+            "nginx.ingress.kubernetes.io/enable-cors": "true",
+            "nginx.ingress.kubernetes.io/limit-rps": "1000",
+            "nginx.ingress.kubernetes.io/allowlist-source-range": "10.0.0.0/8",
+        });
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.events.iter().any(|event| event.contains("8 MiB")));
+    servers.update(|state| {
+        assert!(has_event(state, 0, "8 MiB") && !has_event(state, 1, "8 MiB"), "{:?}", state.events);
     });
 }
