@@ -23,7 +23,7 @@ use crate::{
 type SecretsByPlaceholder<'a> = BTreeMap<Place, Option<&'a Node>>;
 
 /// Replaces the placeholders in `text` with the secrets at the same key paths in `current`. List items are
-/// matched as in [`counterparts`]. An unedited copy yields `current` itself, including comments.
+/// matched as in `counterparts`. An unedited copy yields `current` itself, including comments.
 #[must_use]
 pub fn keep_secrets<'a>(text: &'a str, current: &'a str) -> Cow<'a, str> {
     match (yaml::joined(text), yaml::joined(current)) {
