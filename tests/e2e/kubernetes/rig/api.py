@@ -101,7 +101,8 @@ class Api:
 def collection_of(item: Json) -> str:
     """Returns the URL path of the collection that contains a namespaced object."""
     root = "api" if item["apiVersion"] == "v1" else "apis"
-    plural = item["kind"].lower() + ("es" if item["kind"].endswith("s") else "s")
+    kind = item["kind"].lower().replace("policy", "policie")
+    plural = kind + ("es" if kind.endswith("s") else "s")
     return f"/{root}/{item['apiVersion']}/namespaces/{item['metadata']['namespace']}/{plural}"
 
 
