@@ -63,8 +63,12 @@ pub(crate) fn translate<'a>(
         let admission = hosts::count_routes(ingress)
             .and_then(|routes| quota.admit(ingress.object, routes, builder.rejections));
         if let Err(problem) = admission {
-            ingress.is_oversized = true;
+            ingress.is_left_out = true;
             ingress.warn(Reason::Denied, format!("the Ingress is not served: {problem}"));
+        } else if let Err(denial) = ingress.strict_flag("canary") {
+            // A mistyped canary must not become a main Ingress, because it lacks the main Ingress's protection.
+            ingress.is_left_out = true;
+            ingress.report("the Ingress is not served", &denial);
         }
     }
 

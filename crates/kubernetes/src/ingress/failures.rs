@@ -29,10 +29,11 @@ impl<'a> HostFailures<'a> {
     pub fn new(host: &Host<'a>) -> Self {
         let mut failures = Self { owner: host.owner(), failures: Vec::new() };
         for ingress in host.ingresses() {
-            if ingress.is_oversized {
-                failures.record_for_namespace(ingress, "the access restriction");
-            } else if ingress.snippets.has_host_failure {
+            let snippets = &ingress.snippets;
+            if snippets.has_host_failure || (ingress.is_left_out && !snippets.locations.is_empty()) {
                 failures.record(ingress, "`server-snippet`", Reason::Denied);
+            } else if ingress.is_left_out {
+                failures.record_for_namespace(ingress, "the access restriction");
             }
         }
         failures

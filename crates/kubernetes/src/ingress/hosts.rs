@@ -100,7 +100,7 @@ impl Hash for Host<'_> {
         self.members
             .iter()
             .chain(&self.canaries)
-            .for_each(|member| (member.ingress.object.revision, member.ingress.is_oversized).hash(hasher));
+            .for_each(|member| (member.ingress.object.revision, member.ingress.is_left_out).hash(hasher));
     }
 }
 
@@ -139,7 +139,7 @@ fn split_aliases(list: &str) -> impl Iterator<Item = &str> {
 
 pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
     let mut hosts = Hosts::new();
-    let admitted = ingresses.iter().filter(|ingress| !ingress.is_oversized);
+    let admitted = ingresses.iter().filter(|ingress| !ingress.is_left_out);
     for ingress in admitted.clone() {
         let spec = &ingress.object.spec;
         let mut paths_by_host = BTreeMap::<&str, Vec<_>>::new();
@@ -150,14 +150,7 @@ pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
         if paths_by_host.is_empty() && spec.default_backend.is_some() {
             paths_by_host.insert("", Vec::new());
         }
-        // A mistyped canary must not become a main Ingress, because it lacks the main Ingress's protection.
-        let is_canary = match ingress.strict_flag("canary") {
-            Ok(flag) => flag.unwrap_or(false),
-            Err(denial) => {
-                ingress.report("the Ingress is not served", &denial);
-                continue;
-            }
-        };
+        let is_canary = ingress.is_canary();
         for (name, paths) in paths_by_host {
             if !name.is_empty() && !is_host_pattern(name) {
                 ingress.warn(
@@ -174,8 +167,8 @@ pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
             if is_canary { &mut host.canaries } else { &mut host.members }.push(Member { ingress, paths });
         }
     }
-    for ingress in ingresses.iter().filter(|ingress| ingress.is_oversized && ingress.is_protected) {
-        add_oversized(&mut hosts, ingress);
+    for ingress in ingresses.iter().filter(|ingress| ingress.is_left_out && ingress.is_protected) {
+        add_left_out(&mut hosts, ingress);
     }
     for host in hosts.values_mut().filter(|host| host.members.len() > 1) {
         host.members.sort_by_key(Member::is_solver);
@@ -188,7 +181,7 @@ pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
 
 /// Adds an Ingress that is left out, without its paths, to the hosts that now receive its requests. The Ingress restricts access, so
 /// these requests must not reach the other paths of its namespace.
-fn add_oversized<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
+fn add_left_out<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
     let named =
         ingress.object.spec.rules.iter().flatten().map(|rule| rule.host.as_deref().unwrap_or_default());
     let aliases = ingress.text("server-alias").into_iter().flat_map(split_aliases).take(ALIASES_MAX);
@@ -208,7 +201,7 @@ fn add_oversized<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
 /// Adds the hosts of `server-alias` and `from-to-www-redirect`. They replace a host that a rule names only if
 /// that rule is in a newer Ingress of another namespace.
 fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
-    if ingress.strict_flag("canary").map_or(true, |flag| flag == Some(true)) {
+    if ingress.is_canary() {
         return;
     }
     let mut names = ingress.object.spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref());

@@ -86,8 +86,8 @@ pub(super) struct Ingress<'a> {
     pub unsupported: Vec<Denial>,
     /// Whether any annotation restricts access, regardless of whether that annotation can be translated.
     pub is_protected: bool,
-    /// Whether the Ingress exceeds a size limit, so that none of its paths is served.
-    pub is_oversized: bool,
+    /// Whether the Ingress exceeds a size limit or has an invalid `canary`, so that none of its paths is served.
+    pub is_left_out: bool,
     /// The effect of the snippets that can be translated.
     pub snippets: Snippets,
     merges_namespaces: bool,
@@ -110,7 +110,7 @@ impl<'a> Ingress<'a> {
             values,
             unsupported: Vec::new(),
             is_protected: false,
-            is_oversized: false,
+            is_left_out: false,
             snippets: Snippets::default(),
             merges_namespaces: settings.merge_namespaces,
             problems: RefCell::default(),
@@ -149,6 +149,10 @@ impl<'a> Ingress<'a> {
 
     pub fn name(&self) -> &'a QualifiedName {
         &self.object.id.name
+    }
+
+    pub fn is_canary(&self) -> bool {
+        matches!(self.strict_flag("canary"), Ok(Some(true)))
     }
 
     pub fn namespace(&self) -> &'a str {

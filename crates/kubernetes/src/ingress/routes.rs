@@ -95,7 +95,7 @@ pub(super) fn add_host<'a>(
         ingress.report(DENIED, denial);
         failures.record(ingress, "`auth-tls-*`", denial.reason);
     }
-    for ingress in host.ingresses().filter(|ingress| !ingress.is_oversized) {
+    for ingress in host.ingresses().filter(|ingress| !ingress.is_left_out) {
         if let Err(problem) = routes.add_snippet_locations(ingress) {
             ingress.warn(
                 Reason::Denied,

@@ -188,6 +188,22 @@ fn ingress_with_too_many_paths_is_left_out_without_opening_its_paths() {
 }
 
 #[test]
+fn the_protections_of_a_host_stay_while_the_ingress_of_its_owner_is_left_out() {
+    let mut cluster = cluster();
+    cluster.tls_secret("shop/tls");
+    cluster.ingress("shop/web", "Prefix shop.test/ old", &[("auth-tls-secret", "tls"), ("canary", "ture")]);
+    cluster.ingress("shop/api", "Prefix shop.test/api new", &[]);
+    assert_eq!(cluster.server_name("shop.test")["client_auth"], "required");
+
+    let aliases = aliases("large.test");
+    let annotations =
+        [("server-alias", aliases.as_str()), ("server-snippet", "location /x/admin { deny all; }")];
+    cluster.add(Kind::Ingress, "shop/large", &large_ingress("large.test", 500, 3, &annotations));
+    cluster.ingress("rival/x", "Prefix large.test/x new", &[]);
+    assert_eq!(cluster.targets(["large.test/x"]), ["503"]);
+}
+
+#[test]
 fn full_part_keeps_older_objects_and_small_namespaces() {
     let mut cluster = cluster();
     for (name, host) in [("rival/z-first", "first.test"), ("rival/a-second", "second.test")] {
