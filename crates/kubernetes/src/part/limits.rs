@@ -11,6 +11,7 @@ use gogate_config::TEXT_BYTES_MAX;
 use serde_json::Value;
 
 use super::{
+    names::label_prefix_of,
     output::{OwnedRoute, Part},
     rejections::{Rejections, new_revision},
     served::{Growth, ServedEntries},
@@ -141,14 +142,20 @@ impl Rejections {
         let is_new = |name: &str, owner: &Option<_>| owner.is_some() && !self.active.uses_version_of(name);
         let mut secrets: Vec<_> =
             part.secret_owners.iter().map(|(name, owner)| (is_new(name, owner), owner, name)).collect();
+        // A renewal that waits to be stored and its previous value, whose names are adjacent, count as one secret.
+        secrets.dedup_by(|next, previous| {
+            !next.0
+                && label_prefix_of(next.2).is_some_and(|prefix| label_prefix_of(previous.2) == Some(prefix))
+        });
         secrets.sort_unstable();
+        let has_excess = secrets.len() > limit;
         for (.., name) in secrets.into_iter().skip(limit) {
             let reason = format!(
                 "the Secret cannot be stored, because other objects have reached the limit of {limit} secrets"
             );
             self.record_entry(name, reason);
         }
-        true
+        has_excess
     }
 
     /// Rejects the objects that do not fit into the part, and returns whether there were any.
@@ -268,9 +275,19 @@ impl Rejections {
                 growth: growth_of(owner),
             })
             .collect();
+        let excess = excess_objects(&claims, limit.without(shared));
+        let displaces_served = excess.iter().any(|index| claims[*index].growth.is_served());
+        // The first regular expression of a listener enlarges all its routes, and must not displace them.
+        let served = self.active.served_entries.as_ref().filter(|_| displaces_served);
+        let causes = served.map(|served| served.owners_of_first_expressions(part)).unwrap_or_default();
+        self.reject_all(causes) || self.reject_all(excess.into_iter().map(|index| sizes[index].0))
+    }
+
+    /// Returns whether any of the objects had not been rejected yet.
+    fn reject_all<'a>(&mut self, owners: impl IntoIterator<Item = &'a Owner>) -> bool {
         let mut has_progress = false;
-        for index in excess_objects(&claims, limit.without(shared)) {
-            has_progress |= self.record_oversized(sizes[index].0);
+        for owner in owners {
+            has_progress |= self.record_oversized(owner);
         }
         has_progress
     }
@@ -375,9 +392,17 @@ fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, S
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use gogate_config::spec::{MatchSpec, RouteSpec};
+    use kube::core::ObjectMeta;
     use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
     use super::*;
+    use crate::{
+        part::names::entry_name,
+        resources::{Kind, ObjectId, QualifiedName},
+    };
 
     #[test]
     fn a_newer_object_displaces_nothing_unless_it_takes_back_the_reserve() {
@@ -432,5 +457,51 @@ mod tests {
         assert_eq!(excess([claim("catalog", 3900, Growth::New), shop(4000, Growth::None)]), [0; 0]);
         assert_eq!(excess([claim("catalog", 3900, Growth::None), shop(4200, Growth::Modest)]), [0; 0]);
         assert_eq!(excess([claim("catalog", 4200, Growth::Modest), shop(4000, Growth::None)]), [0]);
+    }
+
+    fn owner(name: &str) -> Arc<Owner> {
+        let id = ObjectId { kind: Kind::HttpRoute, name: QualifiedName::new(name, "web") };
+        let mut object = Object::new(id, ObjectMeta::default(), ());
+        object.revision = name.len() as u64;
+        Owner::of(&object)
+    }
+
+    #[test]
+    fn a_waiting_renewal_and_its_previous_value_count_as_one_secret() {
+        let (mut rejections, mut part) = (Rejections::default(), Part::default());
+        for (namespace, version) in [("saas", 0), ("saas", 1), ("shop", 0)] {
+            let name = entry_name(&format!("{namespace}/tls"), &version);
+            rejections.active.key_pairs.extend((version == 0).then(|| name.clone()));
+            part.secret_owners.insert(name, Some(owner(namespace)));
+        }
+        assert!(!rejections.record_excess_secrets(&part, 2));
+        let additional = entry_name("blog/tls", &0);
+        part.secret_owners.insert(additional.clone(), Some(owner("blog")));
+        assert!(rejections.record_excess_secrets(&part, 2) && rejections.check_entry(&additional).is_err());
+    }
+
+    #[test]
+    fn the_first_expression_of_a_listener_is_left_out_if_the_priorities_would_displace_served_routes() {
+        let route = |namespace: &str, path_regex: Option<&str>, priority| {
+            let spec = RouteSpec {
+                name: Some(entry_name(namespace, &())),
+                listeners: vec!["web".into()],
+                r#match: Some(MatchSpec {
+                    path_regex: path_regex.map(Into::into),
+                    priority,
+                    ..MatchSpec::default()
+                }),
+                ..RouteSpec::default()
+            };
+            Arc::new(OwnedRoute { spec, owner: Some(owner(namespace)) })
+        };
+        let active = Part { routes: vec![route("catalog", None, None); 1000], ..Part::default() };
+        let mut part = Part { routes: vec![route("catalog", None, Some(1)); 1000], ..Part::default() };
+        part.routes.push(route("blog", Some("/a/.*"), Some(2)));
+        let mut rejections = Rejections::default();
+        rejections.active.served_entries = Some(ServedEntries::of(&active.complete_document().to_json()));
+        let document = part.complete_document().to_json();
+        assert!(rejections.shrink_to(Size::of_part(&active), &part, &document, Size::of_document(&document)));
+        assert_eq!(rejections.oversized_namespaces, HashSet::from(["blog".to_owned()]));
     }
 }

@@ -7,6 +7,7 @@ use std::{
     hash::Hash,
 };
 
+use gogate_config::spec::RouteSpec;
 use serde_json::Value;
 
 use super::output::Part;
@@ -36,16 +37,38 @@ impl Growth {
 pub(crate) struct ServedEntries {
     bytes_by_label: HashMap<String, usize>,
     server_names: HashSet<String>,
+    /// The listeners that have routes with a priority.
+    prioritized_listeners: HashSet<String>,
 }
 
 impl ServedEntries {
     pub fn of(active: &Value) -> Self {
         let listeners = active["listeners"].as_object().into_iter().flat_map(|all| all.values());
         let server_names = listeners.filter_map(|listener| listener["server_names"].as_object());
+        let prioritized = items(&active["routes"]).filter(|route| !route["match"]["priority"].is_null());
+        let names = prioritized.flat_map(|route| items(&route["listeners"])).filter_map(Value::as_str);
         Self {
+            prioritized_listeners: names.map(str::to_owned).collect(),
             bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
+    }
+
+    /// Returns the objects that have regular expressions on a listener whose routes have needed no priorities so far.
+    pub(super) fn owners_of_first_expressions<'a>(&self, part: &'a Part) -> HashSet<&'a Owner> {
+        let is_first = |route: &RouteSpec| {
+            route.r#match.as_ref().is_some_and(|own| {
+                own.priority.is_some()
+                    && (own.path_regex.is_some()
+                        || !own.headers_regex.is_empty()
+                        || !own.query_regex.is_empty())
+            }) && route.listeners.iter().any(|name| !self.prioritized_listeners.contains(name))
+        };
+        part.routes
+            .iter()
+            .filter(|route| is_first(&route.spec))
+            .filter_map(|route| route.owner.as_deref())
+            .collect()
     }
 
     /// Returns the growth of each object that has entries in `part`. `document` is the JSON of that part.
@@ -90,13 +113,16 @@ impl ServedEntries {
     }
 }
 
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
 /// Adds up the sizes of a document's routes, with the policies and services that they use. `group_of` receives the index of a route
 /// and its label, which is its name without the hash and contains the name of its object.
 fn route_bytes<'a, G: Clone + Eq + Hash>(
     document: &'a Value,
     group_of: impl Fn(usize, &'a str) -> Option<G>,
 ) -> HashMap<G, usize> {
-    let items = |list: &'a Value| list.as_array().into_iter().flatten();
     let (mut sizes, mut counted) = (HashMap::<G, usize>::new(), HashSet::new());
     for (index, route) in items(&document["routes"]).enumerate() {
         let label = route["name"].as_str().and_then(|name| name.rsplit_once('.'));
