@@ -91,18 +91,27 @@ impl<'a> ParentIndex<'a> {
                 attachment.denied_listeners = selected.ok().filter(|_| is_protected).unwrap_or_default();
                 let GatewayInstance { listeners, ports, .. } = &mut gateways[attachment.gateway];
                 for &listener in &attachment.denied_listeners {
-                    ports.entry(listeners[listener].port()).and_modify(|port| port.needs_priorities = true);
+                    let listener = &listeners[listener];
+                    let Some(port) = ports.get_mut(&listener.port()) else { continue };
+                    for host in intersect(&listener.spec.hostname, &route.spec.hostnames) {
+                        port.priorities.add_route_host(host, true);
+                    }
                 }
             }
             return attachments;
         }
+        let has_expression = needs_priorities(&route.spec);
         for (gateway, listener) in selected {
             let GatewayInstance { listeners, ports, .. } = &mut gateways[gateway];
-            listeners[listener].attached_routes += 1;
-            if let Some(port) = ports.get_mut(&listeners[listener].port()) {
-                port.needs_priorities = port.needs_priorities
-                    || needs_priorities(&route.spec)
-                    || builder.rejections.prioritized_listeners.contains(&port.listener_name);
+            let listener = &mut listeners[listener];
+            listener.attached_routes += 1;
+            let Some(port) = ports.get_mut(&listener.port()) else { continue };
+            let retained = builder.rejections.retained_priorities.get(&port.listener_name);
+            for host in intersect(&listener.spec.hostname, &route.spec.hostnames) {
+                port.priorities.add_route_host(
+                    host,
+                    has_expression || retained.is_some_and(|hosts| hosts.contains(host)),
+                );
             }
         }
         attachments

@@ -8,6 +8,7 @@ use super::{
     hostnames::{covers, intersect},
     listeners::{GatewayPort, Protocol, ResolvedListener},
     matches::{PathRank, priority},
+    priority_scope::PriorityScope,
 };
 use crate::{
     part::{PartBuilder, names::entry_name, values::fixed_response},
@@ -20,9 +21,7 @@ pub(super) struct Port<'a> {
     pub node_port: u16,
     /// The host names of all listeners on this port.
     pub hostnames: Vec<&'a str>,
-    /// Whether a route has a regular expression. gogate tries expressions after all
-    /// prefixes, so the routes of such a port need explicit priorities.
-    pub needs_priorities: bool,
+    pub priorities: PriorityScope<'a>,
     /// The destinations of TLSRoutes, TCPRoutes and UDPRoutes, by server name. The empty name is the default.
     pub streams: Map<ServerNameSpec>,
     /// The number of responses after which a UDP session ends.
@@ -38,7 +37,7 @@ impl<'a> Port<'a> {
             ),
             node_port,
             hostnames: Vec::new(),
-            needs_priorities: false,
+            priorities: PriorityScope::default(),
             streams: Map::new(),
             responses: None,
         }
@@ -160,7 +159,7 @@ impl<'a> Port<'a> {
     ) -> RouteSpec {
         let conditions = MatchSpec {
             host: (!host.is_empty()).then(|| host.to_owned()),
-            priority: self.needs_priorities.then(|| priority(host, rank)),
+            priority: self.priorities.contains(host).then(|| priority(host, rank)),
             ..conditions
         };
         RouteSpec {

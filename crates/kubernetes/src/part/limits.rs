@@ -14,7 +14,7 @@ use super::{
     names::label_prefix_of,
     output::{OwnedRoute, Part},
     rejections::{Rejections, new_revision},
-    served::{Growth, ServedEntries},
+    served::{Growth, ServedEntries, prioritized_hosts},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -210,8 +210,8 @@ impl Rejections {
         if self.reject_larger_half(new) {
             return true;
         }
-        if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
-            return self.reject_larger_half(changed);
+        if patch_bytes > SMALL_NAMESPACE_MAX.bytes && self.reject_larger_half(changed) {
+            return true;
         }
         let size = Size::of_document(&document);
         is_lasting
@@ -231,18 +231,17 @@ impl Rejections {
         move |owner| by_owner.get(owner).copied().unwrap_or(Growth::New)
     }
 
-    /// Keeps the priorities of listeners that no longer need them, because their removal would rewrite every route.
+    /// Keeps the priorities of hosts that no longer need them, because their removal would rewrite all routes of these hosts.
     fn retain_priorities(&mut self, active: &Part, part: &Part) -> bool {
-        let with_priorities = |part: &Part| -> HashSet<String> {
-            let routes = part.routes.iter().map(|route| &route.spec);
-            let routes =
-                routes.filter(|route| route.r#match.as_ref().is_some_and(|own| own.priority.is_some()));
-            routes.flat_map(|route| route.listeners.iter().cloned()).collect()
+        let with_priorities = |part: &'_ Part| -> HashSet<_> {
+            part.routes.iter().flat_map(|route| prioritized_hosts(&route.spec)).collect()
         };
-        let before = self.prioritized_listeners.len();
-        self.prioritized_listeners.extend(&with_priorities(active) - &with_priorities(part));
+        let mut has_progress = false;
+        for (listener, host) in &with_priorities(active) - &with_priorities(part) {
+            has_progress |= self.retained_priorities.entry(listener).or_default().insert(host);
+        }
         self.revision = new_revision();
-        self.prioritized_listeners.len() > before
+        has_progress
     }
 
     /// Rejects objects with half of the bytes, beginning with the largest objects of the namespace that has the most.
@@ -277,7 +276,7 @@ impl Rejections {
             .collect();
         let excess = excess_objects(&claims, limit.without(shared));
         let displaces_served = excess.iter().any(|index| claims[*index].growth.is_served());
-        // The first regular expression of a listener enlarges all its routes, and must not displace them.
+        // The first regular expression of a host enlarges all its routes, and must not displace them.
         let served = self.active.served_entries.as_ref().filter(|_| displaces_served);
         let causes = served.map(|served| served.owners_of_first_expressions(part)).unwrap_or_default();
         self.reject_all(causes) || self.reject_all(excess.into_iter().map(|index| sizes[index].0))

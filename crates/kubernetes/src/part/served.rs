@@ -37,8 +37,8 @@ impl Growth {
 pub(crate) struct ServedEntries {
     bytes_by_label: HashMap<String, usize>,
     server_names: HashSet<String>,
-    /// The listeners that have routes with a priority.
-    prioritized_listeners: HashSet<String>,
+    /// The listeners and hosts that have routes with a priority.
+    prioritized_hosts: HashSet<(String, String)>,
 }
 
 impl ServedEntries {
@@ -46,23 +46,23 @@ impl ServedEntries {
         let listeners = active["listeners"].as_object().into_iter().flat_map(|all| all.values());
         let server_names = listeners.filter_map(|listener| listener["server_names"].as_object());
         let prioritized = items(&active["routes"]).filter(|route| !route["match"]["priority"].is_null());
-        let names = prioritized.flat_map(|route| items(&route["listeners"])).filter_map(Value::as_str);
+        let hosts = prioritized.flat_map(|route| {
+            let host = route["match"]["host"].as_str().unwrap_or_default();
+            items(&route["listeners"]).filter_map(|name| Some((name.as_str()?.to_owned(), host.to_owned())))
+        });
         Self {
-            prioritized_listeners: names.map(str::to_owned).collect(),
+            prioritized_hosts: hosts.collect(),
             bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
     }
 
-    /// Returns the objects that have regular expressions on a listener whose routes have needed no priorities so far.
+    /// Returns the objects that have regular expressions at a host whose routes have needed no priorities so far.
     pub(super) fn owners_of_first_expressions<'a>(&self, part: &'a Part) -> HashSet<&'a Owner> {
         let is_first = |route: &RouteSpec| {
             route.r#match.as_ref().is_some_and(|own| {
-                own.priority.is_some()
-                    && (own.path_regex.is_some()
-                        || !own.headers_regex.is_empty()
-                        || !own.query_regex.is_empty())
-            }) && route.listeners.iter().any(|name| !self.prioritized_listeners.contains(name))
+                own.path_regex.is_some() || !own.headers_regex.is_empty() || !own.query_regex.is_empty()
+            }) && prioritized_hosts(route).any(|host| !self.prioritized_hosts.contains(&host))
         };
         part.routes
             .iter()
@@ -111,6 +111,14 @@ impl ServedEntries {
         };
         objects.into_iter().map(classify).collect()
     }
+}
+
+/// Returns each listener of a route with the route's host, or nothing if the route has no priority.
+pub(super) fn prioritized_hosts(route: &RouteSpec) -> impl Iterator<Item = (String, String)> {
+    let conditions = route.r#match.as_ref().filter(|own| own.priority.is_some());
+    conditions.into_iter().flat_map(|own| {
+        route.listeners.iter().map(|listener| (listener.clone(), own.host.clone().unwrap_or_default()))
+    })
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

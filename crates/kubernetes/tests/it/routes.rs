@@ -273,3 +273,23 @@ fn cors_filter_accepts_default_ports_and_wildcard_methods() {
         (&json!(["https://app.test"]), &json!(null))
     );
 }
+
+#[test]
+fn an_expression_changes_only_the_routes_that_share_its_host_or_a_wildcard_above_it() {
+    let mut cluster = Cluster::new();
+    let mut add = |name: &str, host: &str, matches: &str| {
+        let rules = format!("[{{ matches: [{matches}], backendRefs: [{{ name: old, port: 80 }}] }}]");
+        let spec =
+            format!("spec: {{ parentRefs: [{{ name: edge }}], hostnames: ['{host}'], rules: {rules} }}");
+        cluster.add(Kind::HttpRoute, name, &spec);
+    };
+    add("shop/unrelated", "shop.test", "");
+    add("shop/wildcard", "*.apps.test", "");
+    add("shop/sibling", "a.b.apps.test", "");
+    add("shop/blog", "blog.apps.test", "{ path: { type: RegularExpression, value: '/a/.*' } }");
+    let has_priority = |name| cluster.routes_of(name)[0]["match"]["priority"].is_u64();
+    assert_eq!(
+        ["shop/unrelated", "shop/wildcard", "shop/sibling", "shop/blog"].map(has_priority),
+        [false, true, true, true]
+    );
+}
