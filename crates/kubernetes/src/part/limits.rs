@@ -210,8 +210,8 @@ impl Rejections {
         if self.reject_larger_half(new) {
             return true;
         }
-        if patch_bytes > SMALL_NAMESPACE_MAX.bytes && self.reject_larger_half(changed) {
-            return true;
+        if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
+            return self.reject_larger_half(changed);
         }
         let size = Size::of_document(&document);
         is_lasting
