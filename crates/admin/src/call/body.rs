@@ -87,7 +87,6 @@ pub(crate) async fn read_body_until(
         |_| ApiError::Unavailable("the request bodies being read use all of their memory: try again".into());
     let (mut body, mut read) = (Limited::new(body, limit), ReservedVec::new(Kind::Admin));
     let mut reserved = BODY_MEMORY_KIB_PERMITS.try_acquire_many(0).map_err(full)?;
-    let mut allowed_bytes = memory_limit_kib() as usize * 1024;
     loop {
         let frame = match tokio::time::timeout_at(deadline(), body.frame()).await {
             Ok(None) => return Ok(read.freeze()),
@@ -105,17 +104,21 @@ pub(crate) async fn read_body_until(
                 return Err(ApiError::Malformed("the body did not arrive within the call's timeout".into()));
             }
         };
-        read.extend_from_slice(&frame.into_data().unwrap_or_default());
+        let data = frame.into_data().unwrap_or_default();
+        let length = read.len() + data.len();
+        // A full buffer is copied into one of twice its size, for which the memory must be available beforehand.
+        let is_large = length > memory_limit_kib() as usize * 1024;
+        let _growth = if is_large && length > read.edit(|bytes| bytes.capacity()) {
+            Some(claim_memory("the body is too large for this node", length * 2).await?)
+        } else {
+            None
+        };
+        read.extend_from_slice(&data);
         let kib = u32::try_from(read.len().div_ceil(1024)).unwrap_or(u32::MAX).min(memory_limit_kib());
         let more = kib.saturating_sub(u32::try_from(reserved.num_permits()).unwrap_or(u32::MAX));
         reserved.merge(BODY_MEMORY_KIB_PERMITS.try_acquire_many(more).map_err(full)?);
         if is_enough(&read) {
             return Ok(read.freeze());
-        }
-        if read.len() > allowed_bytes {
-            // The buffer doubles when it grows.
-            allowed_bytes = read.len() * 2;
-            claim_memory("the body is too large for this node", allowed_bytes).await?;
         }
     }
 }
