@@ -61,7 +61,9 @@ pub fn for_instance(instance: &Instance) -> usize {
 }
 
 fn for_encoding(cluster: &Cluster) -> usize {
-    cluster.snapshot_bytes() as usize * ENCODED_COPIES
+    // The latest snapshot can lack megabytes of secrets that were stored in quick succession.
+    let secrets = cluster.read(|state| state.sealed().values().values().map(|value| value.bytes.len()).sum());
+    (cluster.snapshot_bytes() as usize).max(secrets) * ENCODED_COPIES
 }
 
 /// Returns by how many bytes the state can grow on this node, and still leave room for snapshots and traffic.
