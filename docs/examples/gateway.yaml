@@ -130,6 +130,10 @@ routes:
       priority: 10
     service: api
     policies: [branded]
+  - name: cart-items
+    match: { host: "*.shop.example.com", one_level: true, path_regex: "/cart/[0-9]+", path_rank: 100 }
+    service: cart
+    policies: [filter, crowded]
   - name: carts
     match: { host: "*.shop.example.com", one_level: true, path_prefix: /cart }
     service: cart

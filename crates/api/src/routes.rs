@@ -63,6 +63,8 @@ responses! {
         pub exclusions: Option<u64>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub priority: Option<u32>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub path_rank: Option<u32>,
         /// The route's own policies and the policies that it inherits from its listeners.
         pub policies: Vec<String>,
         pub services: Vec<String>,

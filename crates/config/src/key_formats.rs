@@ -210,6 +210,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "routes.*.follow_redirect",
             "routes.*.internal",
             "routes.*.match.host.*",
+            "routes.*.match.path_rank",
             "routes.*.models.*.*.context_fallback",
             "routes.*.policies.*.*",
             "routes.*.service.<address>",

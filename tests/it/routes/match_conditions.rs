@@ -12,6 +12,11 @@ const ROUTES: &str = r"routes:
 - { name: mobile, match: { host: a.test, headers_regex: { x-device: 'phone|tablet' } }, respond: { body: mobile } }
 - { name: item, match: { host: a.test, query_regex: { id: '[0-9]+' } }, respond: { body: item } }
 - { name: beta, match: { host: a.test, cookies: { beta: 'yes' }, priority: 1 }, respond: { body: beta } }
+- { name: users, match: { host: b.test, path_prefix: /users }, respond: { body: users } }
+- { name: staff, match: { host: b.test, path_prefix: /users/1/staff/all }, respond: { body: staff } }
+- { name: first, match: { host: b.test, path: /users/1 }, respond: { body: first } }
+- { name: user, match: { host: b.test, path_regex: '/users/[0-9].*', path_rank: 10 }, respond: { body: user } }
+- { name: wider, match: { path_regex: '/users.*', path_rank: 20000 }, respond: { body: wider } }
 - { name: status, match: { path: /status, priority: 2 }, respond: { body: status } }
 ";
 
@@ -36,18 +41,24 @@ fn requests_are_routed_and_explained_by_all_conditions() {
         ("a.test", "/?id=1", ("Cookie", "a=b; beta=yes"), "beta"),
         ("a.test", "/", ("Cookie", "xbeta=yes"), "site"),
         ("a.test", "/status", ("Cookie", "beta=yes"), "status"),
+        ("b.test", "/users/me", none, "users"),
+        ("b.test", "/users/2", none, "user"),
+        ("b.test", "/users/1", none, "first"),
+        ("b.test", "/users/1/staff/all", none, "staff"),
+        ("b.test", "/users2", none, "wider"),
+        ("b.test", "/other", none, "rest"),
     ] {
         let response = call(cluster.web(0), "GET", target, &[("Host", host), header], "").unwrap();
         assert_eq!(response.text(), expected, "{host}{target} {header:?}");
     }
-    for (path, reason) in [
-        ("/status", "its priority is higher"),
-        ("/api", "match.not[0] excludes"),
-        ("/", "requires the cookie beta"),
-        ("/", "its host_regex"),
+    for (url, reason) in [
+        ("a.test/status", "its priority is higher"),
+        ("a.test/api", "match.not[0] excludes"),
+        ("a.test/", "requires the cookie beta"),
+        ("a.test/", "its host_regex"),
+        ("b.test/users/2", "its path_rank is higher"),
     ] {
-        let explained =
-            get(cluster.admin(0), &format!("/v1/explain?url=http://a.test{path}")).unwrap().text();
+        let explained = get(cluster.admin(0), &format!("/v1/explain?url=http://{url}")).unwrap().text();
         assert!(explained.contains(reason), "{explained}");
     }
 }
@@ -60,6 +71,8 @@ fn invalid_conditions_are_refused() {
         ("not: [{ path: /a, priority: 1 }]", "priority"),
         ("cookies: { 'a b': c }", "not the name of a cookie"),
         ("priority: -1", "match.priority"),
+        ("priority: 1, path_rank: 1", "cannot both be set"),
+        ("path_rank: 1", "no request reaches this route"),
         ("priority: 1", "no request reaches this route"),
     ] {
         let text = format!(

@@ -26,11 +26,12 @@ function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
   return host + (path ?? `${(prefix ?? '').replace(/\/$/, '')}/*`);
 }
 
-function conditions({ methods, headers, query, listeners, host_regex: hostRegex, cookies = [], exclusions, priority, internal }) {
+function conditions({ methods, headers, query, listeners, host_regex: hostRegex, cookies = [], exclusions, priority, path_rank: pathRank, internal }) {
   const named = (word, names) => names.length > 0 && `${word} ${names.join(', ')}`;
   return [
     hostRegex && `host ~ ${hostRegex}`, methods.join(', '), named('header', headers), named('query', query), named('cookie', cookies),
-    exclusions && `exclusions: ${exclusions}`, priority && `priority ${priority}`, named('on', listeners), internal && 'internal redirects only',
+    exclusions && `exclusions: ${exclusions}`, priority && `priority ${priority}`, pathRank && `path rank ${pathRank}`,
+    named('on', listeners), internal && 'internal redirects only',
   ].filter(Boolean).join('; ');
 }
 

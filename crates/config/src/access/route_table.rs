@@ -17,6 +17,7 @@ use crate::document::{Document, HostPattern, Match, PathPattern, Route};
 pub(super) struct Rank {
     priority: u32,
     host: (u8, usize),
+    path_rank: u32,
     path: (u8, usize),
     conditions: [usize; 5],
     position: Reverse<usize>,
@@ -91,6 +92,7 @@ impl Rank {
         Self {
             priority: matches.priority,
             host,
+            path_rank: matches.effective_path_rank(),
             path,
             conditions: matches.specificity(),
             position: Reverse(position),

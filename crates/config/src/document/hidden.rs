@@ -151,8 +151,10 @@ fn route_takes_precedence(
     (other_place, other): (usize, &Route<'_>),
     by_path: &RouteIndexesByHostAndPath<'_>,
 ) -> bool {
-    if one.matches.priority != other.matches.priority {
-        return one.matches.priority > other.matches.priority;
+    let [own_rank, other_rank] =
+        [one, other].map(|route| (route.matches.priority, route.matches.effective_path_rank()));
+    if own_rank != other_rank {
+        return own_rank > other_rank;
     }
     if one.matches.path == other.matches.path {
         let rank = |route: &Route<'_>| Reverse(route.matches.specificity());

@@ -70,9 +70,13 @@ conditions_section! {
     not: () as Vec<ExclusionSpec> = open(deferred(list("sets of conditions", nested_section::<ConditionKeys>()))).or_empty(),
     /// Among matching routes, the highest priority wins, however specific the others are.
     priority: u32 = open(PRIORITY).or("0"),
+    /// Raises the route among the routes of its host. Without this key, an exact path has the rank 10000, a prefix has its length, and
+    /// a regular expression has 0.
+    path_rank: u32 = open(PATH_RANK).or("0"),
 }
 
 const PRIORITY: IntegerRange = integer_range(0, 2_000_000_000);
+const PATH_RANK: IntegerRange = integer_range(0, 1_000_000);
 /// Maximum number of items in `match.not`.
 const EXCLUSIONS_MAX: usize = 64;
 
@@ -110,6 +114,8 @@ pub struct Match {
     pub not: Vec<Match>,
     /// A higher priority takes precedence over every other criterion.
     pub priority: u32,
+    /// The least rank of the path among the routes of the host. It is 0 if the route has a priority.
+    pub path_rank: u32,
     /// The route's role in internal redirects, if it has one.
     pub redirects: Option<Box<InternalRedirects>>,
 }
@@ -157,6 +163,19 @@ pub enum PathPattern {
 }
 
 impl Match {
+    /// The rank of an exact path. It is higher than the rank of every prefix.
+    pub const EXACT_PATH_RANK: u32 = 10_000;
+
+    /// Ranks routes that have the same host and priority. The highest rank takes precedence.
+    #[must_use]
+    pub fn effective_path_rank(&self) -> u32 {
+        self.path_rank.max(match &self.path {
+            PathPattern::Any | PathPattern::Regex(_) => 0,
+            PathPattern::Prefix(prefix) => prefix.len().min(Self::EXACT_PATH_RANK as usize - 1) as u32,
+            PathPattern::Exact(_) => Self::EXACT_PATH_RANK,
+        })
+    }
+
     /// Returns whether only an internal redirect can reach the route.
     #[must_use]
     pub fn is_internal(&self) -> bool {
@@ -228,7 +247,12 @@ pub(crate) fn parse_route_match(field: &Field<'_>, allow_encoded_slash: bool) ->
     let not =
         section.get("not").and_then(|field| parse_exclusions(field, allow_encoded_slash)).unwrap_or_default();
     let priority: u32 = section.get("priority").and_then(|field| PRIORITY.read(field)).unwrap_or(0);
-    Some(Match { not, priority, ..parse_condition_keys(&section, allow_encoded_slash)? })
+    let path_rank: u32 = section.get("path_rank").and_then(|field| PATH_RANK.read(field)).unwrap_or(0);
+    if priority > 0 && path_rank > 0 {
+        let suggestion = "keep `priority` to outrank other hosts too, or `path_rank` to outrank only the routes of this host";
+        field.problem("`priority` and `path_rank` cannot both be set", Some(suggestion.into()));
+    }
+    Some(Match { not, priority, path_rank, ..parse_condition_keys(&section, allow_encoded_slash)? })
 }
 
 fn parse_exclusions(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Vec<Match>> {

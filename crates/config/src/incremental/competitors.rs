@@ -71,7 +71,7 @@ impl DocumentIndex {
             _ => {}
         }
         topics.extend(wider.iter().map(|own| Topic::HostOwner(own).id()));
-        if matches.priority > 0 || matches.one_level {
+        if matches.priority > 0 || matches.path_rank > 0 || matches.one_level {
             topics.insert(Topic::HostOwner(host).id());
         }
         topics.insert(path_topic(host, &PathPattern::Any));

@@ -52,7 +52,8 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
             HostPattern::Any | HostPattern::Wildcard(_) => None,
         })
         .collect();
-    let has_priorities = document.routes.iter().any(|route| route.matches.priority > 0);
+    let has_priorities =
+        document.routes.iter().any(|route| route.matches.priority > 0 || route.matches.path_rank > 0);
     let mut warnings = BTreeMap::new();
     let mut left = PROBE_REQUESTS_MAX;
     for (listener, settings) in document.listeners.iter().filter(|(_, listener)| listener.is_http()) {

@@ -105,6 +105,7 @@ fn unmet_conditions<'a>(route: &'a Route, listener: &str, request: &MatchRequest
         cookies,
         not,
         priority: _,
+        path_rank: _,
         redirects: _,
     } = &route.matches;
     let mut conditions =
@@ -128,7 +129,10 @@ fn precedence_reason(first: &Match, second: &Match, request: &MatchRequest<'_>) 
             |part, whole| (part.host, part.one_level) = (whole.host.clone(), whole.one_level),
             "its host is more specific",
         ),
-        (|part, whole| part.path.clone_from(&whole.path), "its path is more specific"),
+        (
+            |part, whole| (part.path, part.path_rank) = (whole.path.clone(), whole.path_rank),
+            if first.path_rank > 0 { "its path_rank is higher" } else { "its path is more specific" },
+        ),
         (|part, whole| part.host_regex.clone_from(&whole.host_regex), "it has a host_regex"),
         (|part, whole| part.methods.clone_from(&whole.methods), "it asks for a method"),
         (|part, whole| part.headers.clone_from(&whole.headers), "it asks for more headers"),

@@ -4,7 +4,7 @@
 //!
 //! 1. The highest `priority`.
 //! 2. Host: exact, then the longest wildcard (`one_level` wins a tie), then no host.
-//! 3. Path: exact, then the longest prefix, then regular expressions in order, then no path.
+//! 3. Path: the highest [`Match::effective_path_rank`]. Then exact, the longest prefix, regular expressions in order, and no path.
 //! 4. The other conditions, as ranked by [`Match::specificity`].
 //! 5. The order in the document.
 //!
@@ -13,7 +13,7 @@
 //! The cost of a lookup depends on the length of the request and not on the number of routes. Hosts and path
 //! segments are hashed, the expressions of a host form one automaton, and many routes on one path are hashed
 //! by one of their conditions. The routes of one host and path are scanned only for CORS preflights, if they have
-//! a priority, or if they differ only in expressions, cookies or exclusions. Keys come from
+//! a priority, if their host has a `path_rank`, or if they differ only in expressions, cookies or exclusions. Keys come from
 //! the operator and hashes are seeded, so clients cannot cause collisions.
 
 mod host_index;
@@ -86,6 +86,8 @@ struct PathIndex {
     expressions: Option<Box<PathRegexes>>,
     /// Routes without a path.
     rest: CandidateRoutes,
+    /// Whether a route has a `path_rank`, so that all matching routes of the host must be compared.
+    has_path_ranks: bool,
 }
 
 /// A trie of path segments for exact paths and prefixes. All edges share one hash table, so each segment
@@ -147,7 +149,9 @@ struct Conditions {
     headers: Box<[(HeaderName, Wanted)]>,
     query: Box<[(Box<str>, Wanted)]>,
     specificity: [usize; 5],
-    priority: u32,
+    /// The number by which all matching routes are compared, or 0 if the first match wins. It is the route's priority, or follows
+    /// from the rank of its path.
+    precedence: u32,
     filters: Option<Box<Filters>>,
 }
 
@@ -192,7 +196,7 @@ struct RouteSearch<'a> {
     /// Whether a header condition was matched by name only, because a CORS preflight carries no header
     /// values.
     is_by_name: bool,
-    /// The priority and index of the best matching route so far, among the routes with a priority.
+    /// The precedence and index of the best matching route so far, among the routes that are compared.
     highest: Option<(u32, usize)>,
 }
 
@@ -319,7 +323,8 @@ impl PathIndex {
         {
             return Some(route);
         }
-        search.best_matching_route(&self.rest)
+        let route = search.best_matching_route(&self.rest);
+        if self.has_path_ranks { search.highest.map(|(_, route)| route) } else { route }
     }
 }
 
@@ -440,10 +445,10 @@ impl CandidateRoutes {
     fn finish_building(&mut self) {
         // The sort is stable, so that document order breaks ties.
         self.list.sort_by_key(|candidate| Reverse(candidate.specificity()));
-        // The hash index visits routes out of order, which would break ties between equal priorities wrongly.
-        let has_priority =
-            |route: &CandidateRoute| route.conditions.as_ref().is_some_and(|own| own.priority > 0);
-        if self.list.len() > LINEAR_SCAN_MAX && !self.list.iter().any(has_priority) {
+        // The hash index visits routes out of order, which would break ties between equal precedences wrongly.
+        let is_compared =
+            |route: &CandidateRoute| route.conditions.as_ref().is_some_and(|own| own.precedence > 0);
+        if self.list.len() > LINEAR_SCAN_MAX && !self.list.iter().any(is_compared) {
             self.by_condition = Some(Box::new(ConditionIndex::from_candidates(&self.list)));
         }
     }
@@ -479,8 +484,8 @@ impl Filters {
 impl Conditions {
     /// Compiles the conditions, if there are any. Validation has already rejected invalid methods and header
     /// names.
-    fn compile(matches: &Match) -> Result<Option<Box<Conditions>>, BuildError> {
-        if !matches.has_conditions() && matches.priority == 0 {
+    fn compile(matches: &Match, precedence: u32) -> Result<Option<Box<Conditions>>, BuildError> {
+        if !matches.has_conditions() && precedence == 0 {
             return Ok(None);
         }
         let methods = matches.methods.iter();
@@ -495,7 +500,7 @@ impl Conditions {
                 .collect(),
             query: query.map(|(name, wanted)| (name.as_str().into(), wanted.clone())).collect(),
             specificity: matches.specificity(),
-            priority: matches.priority,
+            precedence,
             filters: Filters::compile(matches)?,
         })))
     }
@@ -620,13 +625,13 @@ impl RouteSearch<'_> {
             return false;
         }
         if conditions.methods.is_empty() || conditions.methods.contains(request.method) {
-            if conditions.priority == 0 {
+            if conditions.precedence == 0 {
                 self.is_by_name = is_by_name;
                 return true;
             }
-            // Continue the search, because a less specific route may have a higher priority.
-            if self.highest.is_none_or(|(highest, _)| conditions.priority > highest) {
-                self.highest = Some((conditions.priority, candidate.route));
+            // Continue the search, because a less specific route may have a higher precedence.
+            if self.highest.is_none_or(|(highest, _)| conditions.precedence > highest) {
+                self.highest = Some((conditions.precedence, candidate.route));
                 self.is_by_name = is_by_name;
             }
             return false;

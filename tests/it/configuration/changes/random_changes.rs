@@ -28,7 +28,7 @@ fn random_conditions(rng: &mut StdRng) -> Value {
         json!([{}, {}, { "host": "a.shop.test" }, { "host": "*.shop.test" }, { "host": "*.shop.test", "one_level": true }, { "host_regex": "a[.].*" }]),
         json!([{}, { "path_prefix": "/a" }, { "path_prefix": "/a/b" }, { "path": "/a/b" }, { "path_regex": ".*[.]php" }, { "path_regex": "/a/[^/]+" }]),
         json!([{}, {}, {}, { "methods": ["GET"] }, { "methods": ["POST"] }, { "headers": { "x-beta": "1" } }, { "not": [{ "path_prefix": "/a/b" }] }]),
-        json!([{}, {}, {}, {}, {}, { "priority": 1 }, { "priority": 2 }]),
+        json!([{}, {}, {}, {}, {}, { "priority": 1 }, { "priority": 2 }, { "path_rank": 3 }, { "path_rank": 20000 }]),
     ];
     Value::Object(kinds.iter().flat_map(|choices| pick(rng, choices).as_object().unwrap().clone()).collect())
 }
@@ -96,7 +96,7 @@ fn reported_routes(applied: &Value) -> BTreeSet<&str> {
 
 #[test]
 fn every_change_that_admits_a_refused_request_is_reported() {
-    let changes = std::env::var_os("CHANGES").map_or(120, |count| count.to_string_lossy().parse().unwrap());
+    let changes = std::env::var_os("CHANGES").map_or(240, |count| count.to_string_lossy().parse().unwrap());
     let (cluster, rng) = (TestCluster::start(1), &mut StdRng::seed_from_u64(1));
     let shared = json!({
         "listeners": { "web": { "address": "127.0.0.1:0" } },

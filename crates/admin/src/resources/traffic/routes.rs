@@ -76,6 +76,7 @@ fn to_api_route(route: &Route, document: &Document) -> api::Route {
         cookies: names(&matches.cookies),
         exclusions: (!matches.not.is_empty()).then_some(matches.not.len() as u64),
         priority: (matches.priority > 0).then_some(matches.priority),
+        path_rank: (matches.path_rank > 0).then_some(matches.path_rank),
         internal: matches.is_internal(),
         accel_redirect: matches.redirects.as_ref().is_some_and(|own| own.follows_accel_redirect),
         follow_redirect: matches.follows_own_redirect(),

@@ -26,18 +26,22 @@ struct HostPaths {
 
 /// Returns `None` if there are no routes.
 fn index_paths<'a>(
-    routes: impl Iterator<Item = &'a (usize, &'a Match)>,
+    routes: impl Iterator<Item = &'a (usize, &'a Match)> + Clone,
 ) -> Result<Option<Arc<PathIndex>>, BuildError> {
+    let has_path_ranks = routes.clone().any(|(_, matches)| matches.path_rank > 0);
     let mut index: Option<PathIndex> = None;
     for (route, matches) in routes {
-        let paths = index.get_or_insert_default();
+        let paths = index.get_or_insert_with(|| PathIndex { has_path_ranks, ..PathIndex::default() });
         let candidates = match &matches.path {
             PathPattern::Any => &mut paths.rest,
             PathPattern::Exact(path) => paths.tree.exact_path_candidates(path),
             PathPattern::Prefix(prefix) => paths.tree.prefix_candidates(prefix),
             PathPattern::Regex(text) => paths.expressions.get_or_insert_default().regex_candidates(text),
         };
-        candidates.list.push(CandidateRoute { route: *route, conditions: Conditions::compile(matches)? });
+        let precedence = if has_path_ranks { matches.effective_path_rank() + 1 } else { matches.priority };
+        candidates
+            .list
+            .push(CandidateRoute { route: *route, conditions: Conditions::compile(matches, precedence)? });
     }
     index.as_mut().map_or(Ok(()), PathIndex::finish_building)?;
     Ok(index.map(Arc::new))

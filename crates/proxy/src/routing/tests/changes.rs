@@ -125,8 +125,8 @@ impl Generator<'_> {
         if !host.is_empty() {
             conditions["host"] = host.into();
         }
-        let keys =
-            json!({ "methods": ["GET"], "headers": { "X-A": "1" }, "priority": self.rng.random_range(1..3) });
+        let mut keys = json!({ "methods": ["GET"], "headers": { "X-A": "1" } });
+        keys[self.pick(&["priority", "path_rank"])] = json!(self.rng.random_range(1..3) * 4);
         let route = match self.rng.random_range(0..8) {
             0 => json!({ "respond": {} }),
             1 => json!({ "split": [{ "service": self.service() }, { "service": "web.docker" }] }),

@@ -20,6 +20,7 @@ struct RouteSpec {
     /// The value `*` requires only that the header is present.
     headers: &'static [(&'static str, &'static str)],
     query: &'static [(&'static str, &'static str)],
+    path_rank: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -62,6 +63,7 @@ fn route_from_spec(written: &RouteSpec) -> Route {
             methods: written.methods.iter().map(|&name| name.to_owned()).collect(),
             headers: conditions(written.headers),
             query: conditions(written.query),
+            path_rank: written.path_rank,
             ..Match::default()
         },
         action: Action::Service(String::new()),
@@ -383,7 +385,7 @@ fn many_routes_on_one_path_are_indexed_by_condition() {
 }
 
 /// A sort key that encodes the documented precedence rules. The highest rank wins.
-type PrecedenceRank = ((u8, usize), (u8, usize, Reverse<usize>), bool, usize, usize, Reverse<usize>);
+type PrecedenceRank = ((u8, usize), u32, (u8, usize, Reverse<usize>), bool, usize, usize, Reverse<usize>);
 
 /// The reference matcher, which ranks every route without an index.
 fn naive_lookup(routes: &[Route], test_request: &TestRequest) -> LookupResult {
@@ -421,7 +423,15 @@ fn naive_lookup(routes: &[Route], test_request: &TestRequest) -> LookupResult {
             continue;
         }
         let (headers, query) = (matches.headers.len(), matches.query.len());
-        let rank = (host, path, !matches.methods.is_empty(), headers, query, Reverse(position));
+        let rank = (
+            host,
+            matches.effective_path_rank(),
+            path,
+            !matches.methods.is_empty(),
+            headers,
+            query,
+            Reverse(position),
+        );
         if best.is_none_or(|(known, _)| rank > known) {
             best = Some((rank, position));
         }
@@ -508,8 +518,9 @@ prop_compose! {
         methods in any_of(METHODS),
         headers in any_of(HEADERS),
         query in any_of(QUERIES),
+        path_rank in prop_oneof![12 => Just(0), 1 => any_of(&[2, 3, 10_000, 10_001])],
     ) -> RouteSpec {
-        RouteSpec { host, path, methods, headers, query }
+        RouteSpec { host, path, methods, headers, query, path_rank }
     }
 }
 
@@ -568,6 +579,7 @@ fn fuzzed_lookups_agree_with_the_naive_matcher() {
                 methods: pick_by_byte(METHODS, methods),
                 headers: pick_by_byte(HEADERS, headers),
                 query: pick_by_byte(QUERIES, query),
+                path_rank: 0,
             });
             let routes = routes_from_specs(&written.collect::<Vec<_>>());
             let index = RouteIndex::new(&routes, |_| true).unwrap();
