@@ -15,7 +15,7 @@ mod instance;
 mod listeners;
 mod matches;
 mod ports;
-mod priority_scope;
+mod precedence;
 mod references;
 mod route_report;
 mod rules;
@@ -29,7 +29,7 @@ pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owne
 use std::{collections::BTreeMap, hash::Hash, sync::Arc};
 
 use self::{
-    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver, hostnames::intersect,
+    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver,
     instance::GatewayInstance, route_report::RouteReport, shared_hosts::SharedHosts,
 };
 use crate::{
@@ -55,17 +55,16 @@ pub(crate) fn translate<'a>(
         .map(|gateway| GatewayInstance::new(builder, &mut allocator, gateway))
         .collect();
 
-    // All routes are attached before any is translated, because a route's priority depends on the other routes
-    // of its port.
+    // All routes are attached before any is translated, because an expression or a denial depends on the other routes of its host.
     let parents = attachment::ParentIndex::new(&gateways);
     let routes = oldest_first(snapshot.routes.values().flat_map(BTreeMap::values));
     let attachments: Vec<_> =
         routes.iter().map(|route| parents.attach(builder, &mut gateways, quota, route)).collect();
 
-    gateways
-        .iter_mut()
-        .flat_map(|gateway| gateway.ports.values_mut())
-        .for_each(|port| port.priorities.widen());
+    for port in gateways.iter_mut().flat_map(|gateway| gateway.ports.values_mut()) {
+        port.uses_priorities = port.has_expressions && builder.rejections.active.lacks_format_9
+            || builder.rejections.retained_priorities.contains(&port.listener_name);
+    }
 
     let mut shared_hosts = SharedHosts::default();
     if !builder.settings.merge_namespaces {
@@ -83,10 +82,10 @@ pub(crate) fn translate<'a>(
         let inputs = (
             route.revision,
             neighbours.get(&route.revision).filter(|_| {
-                matches::needs_priorities(&route.spec)
+                matches::has_expression(&route.spec)
                     || attachments.iter().any(|own| !own.denied_listeners.is_empty())
             }),
-            attachments.iter().map(|own| attachment_inputs(route, own, &gateways)).collect::<Vec<_>>(),
+            attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
         );
         let parents = builder.add_unit(inputs, |builder| {
             builder.set_owner(route);
@@ -128,8 +127,7 @@ fn record_hosts<'a>(
 ) {
     for listener in attachment.affected_listeners().map(|index| &gateway.listeners[index]) {
         let port = gateway.ports.get(&listener.port());
-        let Some(port) = port.filter(|port| !port.priorities.is_empty() && listener.failure().is_none())
-        else {
+        let Some(port) = port.filter(|port| port.has_expressions && listener.failure().is_none()) else {
             continue;
         };
         for host in port.route_hosts(listener, &route.spec.hostnames) {
@@ -139,23 +137,12 @@ fn record_hosts<'a>(
 }
 
 /// Returns the state of a Gateway that affects an attached route, and that depends on Secrets, Services and other routes.
-fn attachment_inputs(
-    route: &Object<Route>,
-    attachment: &Attachment<'_>,
-    gateways: &[GatewayInstance<'_>],
-) -> impl Hash + use<> {
+fn attachment_inputs(attachment: &Attachment<'_>, gateways: &[GatewayInstance<'_>]) -> impl Hash + use<> {
     let GatewayInstance { listeners, ports, client_certificate, .. } = &gateways[attachment.gateway];
     let listener_inputs = attachment.affected_listeners().map(|index| {
         let listener = &listeners[index];
         let port = ports.get(&listener.port()).filter(|_| listener.failure().is_none());
-        let port_inputs = port.map(|port| {
-            let hosts = (!port.priorities.is_empty())
-                .then(|| intersect(&listener.spec.hostname, &route.spec.hostnames));
-            let priorities =
-                Vec::from_iter(hosts.into_iter().flatten().map(|host| port.priorities.contains(host)));
-            (port.node_port, priorities, port.hostnames.join(" "))
-        });
-        (index, port_inputs)
+        (index, port.map(|port| (port.node_port, port.uses_priorities, port.hostnames.join(" "))))
     });
     let failure = attachment.listeners.as_ref().err().map(|failure| failure.message.clone());
     (listener_inputs.collect::<Vec<_>>(), failure, format!("{client_certificate:?}"))

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     hostnames::intersect, http::has_shared_policies, instance::GatewayInstance, listeners::ResolvedListener,
-    matches::needs_priorities, references::admits_namespace,
+    matches::has_expression, references::admits_namespace,
 };
 use crate::{
     part::{PartBuilder, limits::RouteQuota},
@@ -91,28 +91,17 @@ impl<'a> ParentIndex<'a> {
                 attachment.denied_listeners = selected.ok().filter(|_| is_protected).unwrap_or_default();
                 let GatewayInstance { listeners, ports, .. } = &mut gateways[attachment.gateway];
                 for &listener in &attachment.denied_listeners {
-                    let listener = &listeners[listener];
-                    let Some(port) = ports.get_mut(&listener.port()) else { continue };
-                    for host in intersect(&listener.spec.hostname, &route.spec.hostnames) {
-                        port.priorities.add_route_host(host, true);
-                    }
+                    ports.entry(listeners[listener].port()).and_modify(|port| port.has_expressions = true);
                 }
             }
             return attachments;
         }
-        let has_expression = needs_priorities(&route.spec);
+        let has_expression = has_expression(&route.spec);
         for (gateway, listener) in selected {
             let GatewayInstance { listeners, ports, .. } = &mut gateways[gateway];
             let listener = &mut listeners[listener];
             listener.attached_routes += 1;
-            let Some(port) = ports.get_mut(&listener.port()) else { continue };
-            let retained = builder.rejections.retained_priorities.get(&port.listener_name);
-            for host in intersect(&listener.spec.hostname, &route.spec.hostnames) {
-                port.priorities.add_route_host(
-                    host,
-                    has_expression || retained.is_some_and(|hosts| hosts.contains(host)),
-                );
-            }
+            ports.entry(listener.port()).and_modify(|port| port.has_expressions |= has_expression);
         }
         attachments
     }

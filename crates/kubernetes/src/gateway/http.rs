@@ -6,8 +6,9 @@ use super::{
     backends::BackendResolver,
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
     listeners::ResolvedListener,
-    matches::{PathRank, covering_match, priority, translate_match, widen},
+    matches::{covering_match, translate_match, widen},
     ports::Port,
+    precedence::PathRank,
     references::gogate_annotations,
     rules::translate_rule,
     shared_hosts::{Collision, Purpose, Remainder, SharedHost, SharedHosts},
@@ -161,7 +162,7 @@ impl<'a> Placement<'_, 'a> {
             let (purpose, level_rank) = if level.name == self.host {
                 (Purpose::Deny, rank)
             } else {
-                (Purpose::DenyAtWiderHost, PathRank::Exact)
+                (Purpose::DenyAtWiderHost, PathRank::First)
             };
             let matches: Vec<_> = match level.yield_to_others(resolver.route, conditions, rank, purpose) {
                 Ok(Remainder { general, contested }) => {
@@ -171,14 +172,19 @@ impl<'a> Placement<'_, 'a> {
                     exposed.into_iter().map(|(own, length)| (own, PathRank::Prefix(length + 1))).collect()
                 }
             };
-            // The gateway refuses two routes with the same conditions, whatever their priorities.
+            // The gateway refuses two routes with the same conditions, whatever their precedence.
             for (conditions, rank) in matches {
                 if !seen.contains(&conditions) {
                     seen.push(conditions.clone());
-                    let mut denial = self.place_copy(fixed_response(500), conditions, rank);
+                    let denial =
+                        RouteSpec { name: Some(self.name_of_copy(&conditions)), ..fixed_response(500) };
                     // A denial has the precedence of the host whose routes it shields, so that more specific routes keep their requests.
-                    denial.r#match.get_or_insert_default().priority = Some(priority(level.name, rank));
-                    denials.push(denial);
+                    denials.push(self.port.place_route_among(
+                        denial,
+                        [self.host, level.name],
+                        conditions,
+                        rank,
+                    ));
                 }
             }
         }
@@ -197,8 +203,11 @@ impl<'a> Placement<'_, 'a> {
     }
 
     fn place_copy(&self, action: RouteSpec, conditions: MatchSpec, rank: PathRank) -> RouteSpec {
-        let name = Some(entry_name(self.label, &(&self.name, &conditions)));
-        RouteSpec { name, ..self.place(action, conditions, rank) }
+        RouteSpec { name: Some(self.name_of_copy(&conditions)), ..self.place(action, conditions, rank) }
+    }
+
+    fn name_of_copy(&self, conditions: &MatchSpec) -> String {
+        entry_name(self.label, &(&self.name, conditions))
     }
 }
 

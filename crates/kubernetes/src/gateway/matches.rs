@@ -4,37 +4,14 @@ use std::collections::BTreeSet;
 
 use gogate_config::spec::{Map, MatchSpec};
 
-use super::hostnames::specificity;
+use super::precedence::PathRank;
 use crate::{
     part::values::{exact_path, literal_start, normalize_path, path_prefix},
     resources::routes::{GrpcMethod, Match, MethodMatch, Route, Rule, ValueMatch},
 };
 
-/// The kind of a path match, which decides its precedence.
-#[derive(Clone, Copy)]
-pub(super) enum PathRank {
-    /// A prefix of this length.
-    Prefix(usize),
-    /// An expression that only keeps requests from the prefixes of its own namespace.
-    RegexCopy,
-    Regex,
-    Exact,
-}
-
-/// Orders routes by their host, and then by their path: exact paths, regular expressions, longest prefixes.
-pub(super) fn priority(host: &str, rank: PathRank) -> u64 {
-    // A path has at most 1,024 characters.
-    let path = match rank {
-        PathRank::Prefix(length) => length as u64,
-        PathRank::RegexCopy => 1999,
-        PathRank::Regex => 2000,
-        PathRank::Exact => 3000,
-    };
-    specificity(host) * 10_000 + path
-}
-
-/// Returns whether any match of the route has a regular expression. An invalid one is replaced by a denial, which needs a priority too.
-pub(super) fn needs_priorities(route: &Route) -> bool {
+/// Returns whether any match of the route has a regular expression. An invalid one counts too, because a denial replaces it.
+pub(super) fn has_expression(route: &Route) -> bool {
     route.rules.iter().flat_map(|rule| &rule.matches).any(|source| {
         source.headers.iter().chain(&source.query_params).any(|own| own.r#type == "RegularExpression")
             || translate_path(source).is_ok_and(|(conditions, _)| conditions.path_regex.is_some())

@@ -7,8 +7,7 @@ use gogate_config::spec::{
 use super::{
     hostnames::{covers, intersect},
     listeners::{GatewayPort, Protocol, ResolvedListener},
-    matches::{PathRank, priority},
-    priority_scope::PriorityScope,
+    precedence::PathRank,
 };
 use crate::{
     part::{PartBuilder, names::entry_name, values::fixed_response},
@@ -21,7 +20,10 @@ pub(super) struct Port<'a> {
     pub node_port: u16,
     /// The host names of all listeners on this port.
     pub hostnames: Vec<&'a str>,
-    pub priorities: PriorityScope<'a>,
+    /// Whether a route has a regular expression, or is replaced by a denial that has one.
+    pub has_expressions: bool,
+    /// Whether all routes have a `priority` in place of a `path_rank`.
+    pub uses_priorities: bool,
     /// The destinations of TLSRoutes, TCPRoutes and UDPRoutes, by server name. The empty name is the default.
     pub streams: Map<ServerNameSpec>,
     /// The number of responses after which a UDP session ends.
@@ -37,7 +39,8 @@ impl<'a> Port<'a> {
             ),
             node_port,
             hostnames: Vec::new(),
-            priorities: PriorityScope::default(),
+            has_expressions: false,
+            uses_priorities: false,
             streams: Map::new(),
             responses: None,
         }
@@ -159,7 +162,8 @@ impl<'a> Port<'a> {
     ) -> RouteSpec {
         let conditions = MatchSpec {
             host: (!host.is_empty()).then(|| host.to_owned()),
-            priority: self.priorities.contains(host).then(|| priority(host, rank)),
+            priority: self.uses_priorities.then(|| rank.priority(host)),
+            path_rank: rank.for_conditions(&conditions).filter(|_| !self.uses_priorities),
             ..conditions
         };
         RouteSpec {
@@ -167,6 +171,24 @@ impl<'a> Port<'a> {
             r#match: (conditions != MatchSpec::default()).then_some(conditions),
             ..route
         }
+    }
+
+    /// Like [`Self::place_route`], but the route has the precedence of `wider_host`, which covers `host`.
+    pub fn place_route_among(
+        &self,
+        route: RouteSpec,
+        [host, wider_host]: [&str; 2],
+        conditions: MatchSpec,
+        rank: PathRank,
+    ) -> RouteSpec {
+        if host == wider_host || self.uses_priorities {
+            let mut route = self.place_route(route, host, conditions, rank);
+            route.r#match.get_or_insert_default().priority =
+                self.uses_priorities.then(|| rank.priority(wider_host));
+            return route;
+        }
+        let host_regex = Some(regex::escape(host).replace(r"\*", ".+"));
+        self.place_route(route, wider_host, MatchSpec { host_regex, ..conditions }, rank)
     }
 }
 

@@ -16,7 +16,7 @@ use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
 
 pub(super) use self::overlap::{Collision, Remainder};
 use self::overlap::{Overlap, Prefix};
-use super::matches::{PathRank, translate_match};
+use super::{matches::translate_match, precedence::PathRank};
 use crate::{
     part::values::normalize_path,
     resources::{

@@ -14,7 +14,7 @@ use super::{
     names::label_prefix_of,
     output::{OwnedRoute, Part},
     rejections::{Rejections, new_revision},
-    served::{Growth, ServedEntries, prioritized_hosts},
+    served::{Growth, ServedEntries},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -231,17 +231,18 @@ impl Rejections {
         move |owner| by_owner.get(owner).copied().unwrap_or(Growth::New)
     }
 
-    /// Keeps the priorities of hosts that no longer need them, because their removal would rewrite all routes of these hosts.
+    /// Keeps the priorities from before storage format 9, because their removal would rewrite all routes of their listeners.
     fn retain_priorities(&mut self, active: &Part, part: &Part) -> bool {
-        let with_priorities = |part: &'_ Part| -> HashSet<_> {
-            part.routes.iter().flat_map(|route| prioritized_hosts(&route.spec)).collect()
+        let prioritized_listeners = |part: &Part| -> HashSet<String> {
+            let routes = part.routes.iter().map(|route| &route.spec);
+            let prioritized =
+                routes.filter(|route| route.r#match.as_ref().is_some_and(|own| own.priority.is_some()));
+            prioritized.flat_map(|route| route.listeners.clone()).collect()
         };
-        let mut has_progress = false;
-        for (listener, host) in &with_priorities(active) - &with_priorities(part) {
-            has_progress |= self.retained_priorities.entry(listener).or_default().insert(host);
-        }
+        let before = self.retained_priorities.len();
+        self.retained_priorities.extend(&prioritized_listeners(active) - &prioritized_listeners(part));
         self.revision = new_revision();
-        has_progress
+        self.retained_priorities.len() > before
     }
 
     /// Rejects objects with half of the bytes, beginning with the largest objects of the namespace that has the most.
@@ -274,19 +275,9 @@ impl Rejections {
                 growth: growth_of(owner),
             })
             .collect();
-        let excess = excess_objects(&claims, limit.without(shared));
-        let displaces_served = excess.iter().any(|index| claims[*index].growth.is_served());
-        // The first regular expression of a host enlarges all its routes, and must not displace them.
-        let served = self.active.served_entries.as_ref().filter(|_| displaces_served);
-        let causes = served.map(|served| served.owners_of_first_expressions(part)).unwrap_or_default();
-        self.reject_all(causes) || self.reject_all(excess.into_iter().map(|index| sizes[index].0))
-    }
-
-    /// Returns whether any of the objects had not been rejected yet.
-    fn reject_all<'a>(&mut self, owners: impl IntoIterator<Item = &'a Owner>) -> bool {
         let mut has_progress = false;
-        for owner in owners {
-            has_progress |= self.record_oversized(owner);
+        for index in excess_objects(&claims, limit.without(shared)) {
+            has_progress |= self.record_oversized(sizes[index].0);
         }
         has_progress
     }
@@ -393,7 +384,6 @@ fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, S
 mod tests {
     use std::sync::Arc;
 
-    use gogate_config::spec::{MatchSpec, RouteSpec};
     use kube::core::ObjectMeta;
     use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -477,30 +467,5 @@ mod tests {
         let additional = entry_name("blog/tls", &0);
         part.secret_owners.insert(additional.clone(), Some(owner("blog")));
         assert!(rejections.record_excess_secrets(&part, 2) && rejections.check_entry(&additional).is_err());
-    }
-
-    #[test]
-    fn the_first_expression_of_a_listener_is_left_out_if_the_priorities_would_displace_served_routes() {
-        let route = |namespace: &str, path_regex: Option<&str>, priority| {
-            let spec = RouteSpec {
-                name: Some(entry_name(namespace, &())),
-                listeners: vec!["web".into()],
-                r#match: Some(MatchSpec {
-                    path_regex: path_regex.map(Into::into),
-                    priority,
-                    ..MatchSpec::default()
-                }),
-                ..RouteSpec::default()
-            };
-            Arc::new(OwnedRoute { spec, owner: Some(owner(namespace)) })
-        };
-        let active = Part { routes: vec![route("catalog", None, None); 1000], ..Part::default() };
-        let mut part = Part { routes: vec![route("catalog", None, Some(1)); 1000], ..Part::default() };
-        part.routes.push(route("blog", Some("/a/.*"), Some(2)));
-        let mut rejections = Rejections::default();
-        rejections.active.served_entries = Some(ServedEntries::of(&active.complete_document().to_json()));
-        let document = part.complete_document().to_json();
-        assert!(rejections.shrink_to(Size::of_part(&active), &part, &document, Size::of_document(&document)));
-        assert_eq!(rejections.oversized_namespaces, HashSet::from(["blog".to_owned()]));
     }
 }

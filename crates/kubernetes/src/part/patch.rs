@@ -54,12 +54,11 @@ pub(crate) fn base_for_patch(active: &Value, new: &Part) -> Part {
     let route = |entry: &Value| {
         let name = entry["name"].as_str();
         let equal = positions.get(&name).filter(|position: &&usize| new_json["routes"][**position] == *entry);
-        // The stand-in still shows at which listeners and hosts the active part has priorities.
+        // The stand-in still shows at which listeners the active part has priorities.
         let empty = || RouteSpec {
             name: name.map(str::to_owned),
             listeners: serde_json::from_value(entry["listeners"].clone()).unwrap_or_default(),
             r#match: Some(MatchSpec {
-                host: entry["match"]["host"].as_str().map(str::to_owned),
                 priority: serde_json::from_value(entry["match"]["priority"].clone()).ok(),
                 ..MatchSpec::default()
             }),

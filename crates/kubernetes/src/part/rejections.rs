@@ -35,8 +35,8 @@ pub struct Rejections {
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
     forbidden_objects: BTreeSet<ObjectId>,
-    /// The hosts of each listener whose routes keep their priorities, because the nodes lack the memory to replace these routes.
-    pub(crate) retained_priorities: HashMap<String, HashSet<String>>,
+    /// The listeners whose routes keep their priorities, because the nodes lack the memory to replace these routes.
+    pub(crate) retained_priorities: HashSet<String>,
     /// The gateway that has refused the entries.
     pub(crate) active: ActiveDocument,
     /// A random number that changes with every change of the rejections. It is 0 before the first rejection.

@@ -7,7 +7,6 @@ use std::{
     hash::Hash,
 };
 
-use gogate_config::spec::RouteSpec;
 use serde_json::Value;
 
 use super::output::Part;
@@ -37,38 +36,16 @@ impl Growth {
 pub(crate) struct ServedEntries {
     bytes_by_label: HashMap<String, usize>,
     server_names: HashSet<String>,
-    /// The listeners and hosts that have routes with a priority.
-    prioritized_hosts: HashSet<(String, String)>,
 }
 
 impl ServedEntries {
     pub fn of(active: &Value) -> Self {
         let listeners = active["listeners"].as_object().into_iter().flat_map(|all| all.values());
         let server_names = listeners.filter_map(|listener| listener["server_names"].as_object());
-        let prioritized = items(&active["routes"]).filter(|route| !route["match"]["priority"].is_null());
-        let hosts = prioritized.flat_map(|route| {
-            let host = route["match"]["host"].as_str().unwrap_or_default();
-            items(&route["listeners"]).filter_map(|name| Some((name.as_str()?.to_owned(), host.to_owned())))
-        });
         Self {
-            prioritized_hosts: hosts.collect(),
             bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
-    }
-
-    /// Returns the objects that have regular expressions at a host whose routes have needed no priorities so far.
-    pub(super) fn owners_of_first_expressions<'a>(&self, part: &'a Part) -> HashSet<&'a Owner> {
-        let is_first = |route: &RouteSpec| {
-            route.r#match.as_ref().is_some_and(|own| {
-                own.path_regex.is_some() || !own.headers_regex.is_empty() || !own.query_regex.is_empty()
-            }) && prioritized_hosts(route).any(|host| !self.prioritized_hosts.contains(&host))
-        };
-        part.routes
-            .iter()
-            .filter(|route| is_first(&route.spec))
-            .filter_map(|route| route.owner.as_deref())
-            .collect()
     }
 
     /// Returns the growth of each object that has entries in `part`. `document` is the JSON of that part.
@@ -113,14 +90,6 @@ impl ServedEntries {
     }
 }
 
-/// Returns each listener of a route with the route's host, or nothing if the route has no priority.
-pub(super) fn prioritized_hosts(route: &RouteSpec) -> impl Iterator<Item = (String, String)> {
-    let conditions = route.r#match.as_ref().filter(|own| own.priority.is_some());
-    conditions.into_iter().flat_map(|own| {
-        route.listeners.iter().map(|listener| (listener.clone(), own.host.clone().unwrap_or_default()))
-    })
-}
-
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
@@ -135,13 +104,7 @@ fn route_bytes<'a, G: Clone + Eq + Hash>(
     for (index, route) in items(&document["routes"]).enumerate() {
         let label = route["name"].as_str().and_then(|name| name.rsplit_once('.'));
         let Some(group) = label.and_then(|(label, _hash)| group_of(index, label)) else { continue };
-        // The regular expression of any other object can give all routes a priority, which is no growth of their own.
-        let mut own = route.clone();
-        let mut conditions = own.as_object_mut().and_then(|keys| keys.remove("match")).unwrap_or_default();
-        conditions.as_object_mut().map(|keys| keys.remove("priority"));
-        let condition_bytes =
-            conditions.as_object().into_iter().flatten().map(|(_, value)| value.to_string().len());
-        let mut bytes = own.to_string().len() + condition_bytes.sum::<usize>();
+        let mut bytes = route.to_string().len();
         for target in items(&route["split"]).chain([route]) {
             let policies = items(&target["policies"]).map(|name| ("policies", name));
             for (section, name) in policies.chain([("services", &target["service"])]) {

@@ -118,9 +118,9 @@ pub fn is_match(regex: &str, path: &str) -> bool {
 }
 
 /// Returns the rank of a route's `match` among those of one host, or `None` if a request for `path` does not meet its paths.
-pub fn rank_for_path(conditions: &Value, path: &str) -> Option<(Option<u64>, usize)> {
+pub fn rank_for_path(conditions: &Value, path: &str) -> Option<(Option<u64>, (usize, usize))> {
     let specificity = match ["path", "path_prefix", "path_regex"].map(|key| conditions[key].as_str()) {
-        [Some(exact), ..] => (exact == path).then_some(usize::MAX),
+        [Some(exact), ..] => (exact == path).then_some(10_000),
         [_, Some(prefix), _] => format!("{path}/").starts_with(&format!("{prefix}/")).then_some(prefix.len()),
         [.., Some(regex)] => is_match(regex, path).then_some(1),
         _ => Some(0),
@@ -128,7 +128,9 @@ pub fn rank_for_path(conditions: &Value, path: &str) -> Option<(Option<u64>, usi
     let mut exclusions = conditions["not"].as_array().into_iter().flatten();
     let is_excluded =
         exclusions.any(|excluded| !has_other_conditions(excluded) && rank_for_path(excluded, path).is_some());
-    Some((conditions["priority"].as_u64(), specificity?)).filter(|_| !is_excluded)
+    let own_rank = specificity.map(|own| if conditions["path_regex"].is_null() { own } else { 0 })?;
+    let rank = own_rank.max(conditions["path_rank"].as_u64().unwrap_or(0) as usize);
+    Some((conditions["priority"].as_u64(), (rank, specificity?))).filter(|_| !is_excluded)
 }
 
 /// Returns whether a `match` needs more than a plain GET request.

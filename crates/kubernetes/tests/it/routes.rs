@@ -3,7 +3,7 @@
 use gogate_kubernetes::resources::Kind;
 use serde_json::json;
 
-use crate::harness::{Cluster, is_named_after, only_entry};
+use crate::harness::{Cluster, is_named_after, only_entry, rank_for_path};
 
 const TO_OLD: &str = "backendRefs: [{ name: old, port: 80 }]";
 
@@ -33,7 +33,8 @@ fn a_regex_ranks_between_exact_paths_and_prefixes() {
     cluster.route("shop/users", &format!("[{}]", rules.map(|(kind, path)| path_rule(kind, path)).join(", ")));
     let routes = cluster.routes_of("shop/users");
     assert_eq!(routes.len(), 5);
-    assert!(routes.is_sorted_by(|a, b| a["match"]["priority"].as_u64() < b["match"]["priority"].as_u64()));
+    let ranks = Vec::from_iter(routes.iter().map(|route| route["match"]["path_rank"].as_u64()));
+    assert_eq!(ranks, [None, None, Some(10), Some(2000), None]);
     assert_eq!(routes[2]["match"]["path_regex"], "/users/:id(?:/.*)?");
 }
 
@@ -223,7 +224,7 @@ fn a_protected_rule_with_an_invalid_regex_denies_what_it_might_match() {
     let (denying, open) = (&cluster.routes_of("shop/admin")[0], &cluster.routes_of("shop/open")[0]);
     assert_eq!(denying["match"]["path_regex"], "/admin/.*");
     assert_eq!(denying["respond"]["status"], 500);
-    assert!(denying["match"]["priority"].as_u64() > open["match"]["priority"].as_u64());
+    assert!(rank_for_path(&denying["match"], "/admin/users") > rank_for_path(&open["match"], "/admin/users"));
 }
 
 #[test]
@@ -275,21 +276,25 @@ fn cors_filter_accepts_default_ports_and_wildcard_methods() {
 }
 
 #[test]
-fn an_expression_changes_only_the_routes_that_share_its_host_or_a_wildcard_above_it() {
+fn an_expression_or_a_denial_changes_no_route_of_another_object() {
     let mut cluster = Cluster::new();
-    let mut add = |name: &str, host: &str, matches: &str| {
-        let rules = format!("[{{ matches: [{matches}], backendRefs: [{{ name: old, port: 80 }}] }}]");
+    let add = |cluster: &mut Cluster, name: &str, metadata: &str, hosts: &str, rule: String| {
         let spec =
-            format!("spec: {{ parentRefs: [{{ name: edge }}], hostnames: ['{host}'], rules: {rules} }}");
-        cluster.add(Kind::HttpRoute, name, &spec);
+            format!("spec: {{ parentRefs: [{{ name: edge }}], hostnames: [{hosts}], rules: [{rule}] }}");
+        cluster.add(Kind::HttpRoute, name, &format!("metadata: {{ {metadata} }}\n{spec}"));
     };
-    add("shop/unrelated", "shop.test", "");
-    add("shop/wildcard", "*.apps.test", "");
-    add("shop/sibling", "a.b.apps.test", "");
-    add("shop/blog", "blog.apps.test", "{ path: { type: RegularExpression, value: '/a/.*' } }");
-    let has_priority = |name| cluster.routes_of(name)[0]["match"]["priority"].is_u64();
-    assert_eq!(
-        ["shop/unrelated", "shop/wildcard", "shop/sibling", "shop/blog"].map(has_priority),
-        [false, true, true, true]
-    );
+    let hosts = ["blog.apps.test", "'*.apps.test'", ""];
+    for (index, host) in hosts.into_iter().enumerate() {
+        add(&mut cluster, &format!("shop/prefix{index}"), "", host, path_rule("PathPrefix", "/a"));
+        add(&mut cluster, &format!("shop/exact{index}"), "", host, path_rule("Exact", "/a/b"));
+    }
+    let before = cluster.document()["routes"].as_array().unwrap().clone();
+    for (host, regex) in hosts.into_iter().flat_map(|host| ["/a/.*", "/a/(typo"].map(|regex| (host, regex))) {
+        let protected = "annotations: { gogate.dev/policies: login }";
+        add(&mut cluster, "shop/regex", protected, host, path_rule("RegularExpression", regex));
+        let mut after = cluster.document()["routes"].as_array().unwrap().clone();
+        assert!(after.len() > before.len());
+        after.retain(|route| !is_named_after(&route["name"], "shop/regex"));
+        assert_eq!(after, before, "{host} {regex}");
+    }
 }

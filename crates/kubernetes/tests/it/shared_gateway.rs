@@ -87,15 +87,17 @@ struct Request<'a> {
 }
 
 /// Returns the rank of a `match` among those with the same priority and host, or `None` if the request does not meet it.
-fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<(usize, bool, usize)> {
-    let paths = ["path", "path_prefix", "path_regex"].map(|key| (key.to_owned(), conditions[key].clone()));
+fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<((usize, usize), bool, usize)> {
+    let paths = ["path", "path_prefix", "path_regex", "path_rank"]
+        .map(|key| (key.to_owned(), conditions[key].clone()));
     let (_, path_rank) = rank_for_path(&Value::Object(paths.into_iter().collect()), request.path)?;
     let (method, value, regex) = (
         conditions["methods"][0].as_str(),
         conditions["headers"]["a"].as_str(),
         conditions["headers_regex"]["a"].as_str(),
     );
-    let is_met = method.is_none_or(|method| method == request.method)
+    let is_met = conditions["host_regex"].as_str().is_none_or(|regex| is_match(regex, "shop.test"))
+        && method.is_none_or(|method| method == request.method)
         && value.is_none_or(|value| request.header.is_some_and(|own| value == "*" || own == value))
         && regex.is_none_or(|regex| request.header.is_some_and(|own| is_match(regex, own)))
         && conditions["not"]

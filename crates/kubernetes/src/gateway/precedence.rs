@@ -1,0 +1,50 @@
+//! Expresses the precedence of the Gateway API in the gateway document.
+//!
+//! gogate tries regular expressions after all prefixes, so an expression needs a `path_rank`. That key affects only the route that has
+//! it, and one team's expression therefore never rewrites the routes of another team. Before storage format 9 the key does not exist,
+//! and all routes of a port with an expression need a `priority` instead.
+
+use gogate_config::{document::Match, spec::MatchSpec};
+
+use super::hostnames::specificity;
+
+/// The kind of a path match, which decides its precedence among the routes of its host.
+#[derive(Clone, Copy)]
+pub(super) enum PathRank {
+    /// A prefix of this length.
+    Prefix(usize),
+    /// An expression that only keeps requests from the prefixes of its own namespace.
+    RegexCopy,
+    Regex,
+    Exact,
+    /// A denial that precedes all other routes of the host.
+    First,
+}
+
+impl PathRank {
+    fn value(self) -> u64 {
+        // A path has at most 1,024 characters.
+        match self {
+            Self::Prefix(length) => length as u64,
+            Self::RegexCopy => 1999,
+            Self::Regex => 2000,
+            Self::Exact => Match::EXACT_PATH_RANK.into(),
+            Self::First => u64::from(Match::EXACT_PATH_RANK) + 1,
+        }
+    }
+
+    /// Returns the `path_rank` for `conditions`, or `None` if their path already has this rank.
+    pub fn for_conditions(self, conditions: &MatchSpec) -> Option<u64> {
+        let own = match conditions.path {
+            Some(_) => Self::Exact,
+            None => Self::Prefix(conditions.path_prefix.as_ref().map_or(0, String::len)),
+        };
+        Some(self.value()).filter(|rank| *rank > own.value())
+    }
+
+    /// Returns the `priority` that orders routes by their host, and then by this rank. The numbers are those of release 0.5.0, so that
+    /// an upgrade of the controller rewrites no route.
+    pub fn priority(self, host: &str) -> u64 {
+        specificity(host) * 10_000 + self.value().min(3000)
+    }
+}
