@@ -544,6 +544,28 @@ fn a_raised_quota_forgives_overage_unless_it_is_undone_soon() {
 }
 
 #[test]
+fn a_move_to_a_larger_plan_forgives_overage_unless_it_is_undone_soon() {
+    for (undone_at, moves, expected) in
+        [(1, &["pro"][..], 20), (1, &["pro", "unlisted"], 20), (50, &["pro"], 0)]
+    {
+        let mut books = Books::with_quota(PeriodUnit::Month, 10);
+        let quota = |requests| PlanQuota { unit: PeriodUnit::Month, requests: Some(requests), tokens: None };
+        let quotas = [("free".to_owned(), quota(10)), ("pro".to_owned(), quota(100))].into();
+        let step = CalendarStep { now: hour(0), final_before: hour(0), quotas };
+        books.apply(ConsumerChange::AdvanceCalendar(step)).unwrap();
+        books.use_now(30);
+        for plan in moves {
+            books.put("acme", plan);
+            books.use_now(5);
+            assert_eq!(books.overage(february()), 0);
+        }
+        books.hours = undone_at;
+        books.put("acme", "free");
+        assert_eq!(books.overage(february()), expected, "{undone_at} {moves:?}");
+    }
+}
+
+#[test]
 fn the_overage_under_a_former_plan_stays_whatever_happens_to_that_plan() {
     let edited = |unit, requests| Some(PlanQuota { unit, requests: Some(requests), tokens: None });
     for unit in [PeriodUnit::Day, PeriodUnit::Month] {

@@ -313,6 +313,7 @@ impl ConsumerState {
         {
             self.catalog.save_settings(&previous, &consumer.plan, hour, self.revision, self.has_transitions);
             if self.has_transitions && consumer.plan != previous.plan {
+                self.catalog.adjust_to_plan_change(&previous, &consumer.plan, hour);
                 self.catalog.ledger.transitions.record_plan_change(
                     consumer.id,
                     &previous.plan,

@@ -3,7 +3,7 @@
 //! A month has more days than the usage retains, so the overage of an hourly or daily quota is added up when its period becomes final.
 //! A [change of a quota](super::quota_changes) during a period leaves an adjustment of that period.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +35,10 @@ pub(super) struct Adjustment {
     pub(super) covered: RequestsAndTokens,
     pub(super) ended_quotas: Vec<EndedQuota>,
     pub(super) last_raise: Option<Raise>,
+    /// The hour in which the consumer last left a plan whose quota it had exceeded, with the index of that plan's term.
+    pub(super) left_with_overage: Option<(Hour, usize)>,
+    /// The indexes of the terms that were undone soon, and whose quotas therefore do not apply to earlier usage.
+    pub(super) undone_terms: BTreeSet<usize>,
 }
 
 /// An increase of a quota that has reduced the overage.

@@ -28,10 +28,14 @@ pub(super) fn overage_by_plan<'a>(
 ) -> BTreeMap<&'a str, RequestsAndTokens> {
     let mut by_plan = BTreeMap::<&str, RequestsAndTokens>::new();
     for index in 0..2 {
-        let with_quotas = terms.iter().map(|(plan, used)| {
+        let with_quotas = terms.iter().enumerate().map(|(term, (plan, used))| {
             let limits = limits_of(plan).or_else(|| Some(adjustment.ended_quota_of(plan)?.limits));
             let quota = limits.map(|limits| limits[index].max(adjustment.covered[index]));
-            PlanTerm { used: used.requests_and_tokens()[index], quota }
+            PlanTerm {
+                used: used.requests_and_tokens()[index],
+                quota,
+                is_undone: adjustment.undone_terms.contains(&term),
+            }
         });
         for ((plan, _), overage) in terms.iter().zip(overage_by_term(&with_quotas.collect::<Vec<_>>())) {
             let ended = adjustment.ended_quota_of(plan).filter(|_| limits_of(plan).is_none());
@@ -48,6 +52,7 @@ struct PlanTerm {
     used: u64,
     /// The quota, which is `u64::MAX` for an unlimited plan. It is `None` if the plan has periods of another length.
     quota: Option<u64>,
+    is_undone: bool,
 }
 
 /// Returns the usage of each term that took the period's total beyond the term's quota. A later upgrade raises that quota, but a
@@ -56,8 +61,9 @@ fn overage_by_term(terms: &[PlanTerm]) -> Vec<u64> {
     let mut total: u64 = 0;
     let overage = |(index, term): (usize, &PlanTerm)| {
         total = total.saturating_add(term.used);
-        // An upgrade that was undone before its first use has probably been a mistake.
-        let in_effect = terms[index..].iter().filter(|own| own.used > 0).chain(terms.last());
+        // An upgrade that was undone soon, or before its first use, has probably been a mistake.
+        let later = terms[index + 1..].iter().filter(|own| own.used > 0 && !own.is_undone);
+        let in_effect = later.chain([term]).chain(terms.last());
         let largest_quota = term.quota.and(in_effect.filter_map(|own| own.quota).max());
         largest_quota.map_or(0, |quota| total.saturating_sub(quota).min(term.used))
     };
@@ -71,7 +77,12 @@ mod tests {
     #[test]
     fn an_upgrade_reduces_the_overage_and_a_downgrade_does_not() {
         let overage = |terms: &[(u64, Option<u64>)]| {
-            overage_by_term(&terms.iter().map(|&(used, quota)| PlanTerm { used, quota }).collect::<Vec<_>>())
+            overage_by_term(
+                &terms
+                    .iter()
+                    .map(|&(used, quota)| PlanTerm { used, quota, is_undone: false })
+                    .collect::<Vec<_>>(),
+            )
         };
         assert_eq!(overage(&[(30, Some(10)), (2, Some(5))]), [20, 2]);
         assert_eq!(overage(&[(30, Some(10)), (2, None)]), [20, 0]);

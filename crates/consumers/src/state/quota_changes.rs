@@ -44,6 +44,32 @@ impl Catalog {
         self.adjust(consumer, self.ledger.effective_hour(consumer.id, hour), versions);
     }
 
+    /// Adjusts the open periods of a consumer that has just left its plan for `next_plan`.
+    pub(super) fn adjust_to_plan_change(&mut self, consumer: &Consumer, next_plan: &str, hour: Hour) {
+        let hour = self.ledger.effective_hour(consumer.id, hour);
+        let quota =
+            self.ledger.calendar.current_quotas().and_then(|plans| plans.get(&*consumer.plan).copied());
+        for period in PeriodUnit::ALL.map(|unit| hour.period(unit)) {
+            let terms = self.former_plans(consumer.id, period);
+            let mut adjustment = self.ledger.additions.overage.adjustment(consumer.id, period);
+            let used = self.amounts_used(consumer.id, period).requests_and_tokens();
+            let has_overage = limits(quota, self.ledger.own_quota(consumer.id), period.unit)
+                .is_some_and(|limits| pairwise(used, limits, u64::saturating_sub) != [0; 2]);
+            match adjustment.left_with_overage.filter(|(left_at, _)| hour.previous() <= *left_at) {
+                Some((_, index)) if terms.get(index).is_some_and(|(plan, _)| **plan == *next_plan) => {
+                    adjustment.undone_terms.extend(index + 1..terms.len());
+                    adjustment.left_with_overage = None;
+                }
+                Some(_) => {}
+                None => {
+                    adjustment.left_with_overage =
+                        terms.len().checked_sub(1).filter(|_| has_overage).map(|index| (hour, index));
+                }
+            }
+            self.ledger.additions.overage.set_adjustment(consumer.id, period, adjustment);
+        }
+    }
+
     fn adjust(&mut self, consumer: &Consumer, hour: Hour, versions: [Quotas<'_>; 2]) {
         for period in PeriodUnit::ALL.map(|unit| hour.period(unit)) {
             let [old, new] = versions.map(|Quotas { plans, own }| {
@@ -80,9 +106,9 @@ fn adjusted(
         }
     }
 
-    let ended_quotas = adjustment.ended_quotas.clone();
+    let unchanged = adjustment.clone();
     let overage_with = |covered| {
-        let candidate = Adjustment { covered, ended_quotas: ended_quotas.clone(), last_raise: None };
+        let candidate = Adjustment { covered, ..unchanged.clone() };
         sum(overage_by_plan(terms, new, &candidate).into_values())
     };
     let (before, after) = (sum(by_plan.into_values()), overage_with(adjustment.covered));
