@@ -24,6 +24,8 @@ use crate::{
 };
 use gogate_config::spec::{PolicySpec, Size};
 
+const PREFIX_CASE_ADVICE: &str = "Paths: unlike Caddy, `strip_prefix` removes a prefix only in its written case. Use `replace_path` with `(?i)` if clients send another.";
+
 /// The order in which Caddy runs its built-in directives. Unlisted directives, such as those of plugins, are
 /// sorted first.
 pub(super) const DIRECTIVE_ORDER: &str = "root header copy_response_headers request_body redir method rewrite uri try_files \
@@ -126,6 +128,7 @@ impl<'a> CaddyTranslator<'a> {
                 let strip =
                     prefix.map(|path| PathRewrite::StripPrefix(path.trim_end_matches(['*', '/']).into()));
                 return if let Some(strip) = strip {
+                    self.output.advice.insert(PREFIX_CASE_ADVICE);
                     prepend_rewrite_to_routes(cases, &strip, &changing)
                 } else {
                     cases
@@ -157,6 +160,7 @@ impl<'a> CaddyTranslator<'a> {
             "try_files" if after.iter().all(|case| case.then.is_rejection()) => return after,
             "try_files" => return apply_try_files(&mut self.output, directive, after),
             "uri" if value == "strip_prefix" => {
+                self.output.advice.insert(PREFIX_CASE_ADVICE);
                 let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
                 let inside = prepend_rewrite_to_routes(
                     after.clone(),

@@ -59,7 +59,8 @@ impl<'a> NginxTranslator<'a> {
             applies.then(|| self.inactive_time(zone))
         };
         let cache = CacheSpec {
-            ttl,
+            // Unlike gogate, nginx derives no lifetime from `Last-Modified`.
+            ttl: ttl.or_else(|| Some("0s".into())),
             stale_while_revalidate: stale_time("updating"),
             stale_if_error: stale_time(ERROR_CONDITIONS),
             lock_timeout: scope.directive_value("proxy_cache_lock_timeout").and_then(convert_duration),

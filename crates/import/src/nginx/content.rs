@@ -3,7 +3,10 @@
 use super::{
     NginxTranslator,
     conditions::location_path,
-    headers::{active_auth_request, find_copied_header, is_redundant_header},
+    headers::{
+        active_auth_request, allows_caching_only_on_success, default_redirect_policy, find_copied_header,
+        is_redundant_header,
+    },
     rewrite_targets::parse_location_target,
     scope::Scope,
 };
@@ -32,6 +35,7 @@ use gogate_config::{
 };
 
 const FORWARDED_ADVICE: &str = "Forwarding headers: `X-Forwarded-*` is passed on only from `trusted_proxies`. List the load balancer in front of gogate there.";
+const CACHED_ERROR_ADVICE: &str = "Cache-Control: unlike `add_header`, `response_headers` also applies to a service's errors, which browsers then cache. Let the service send the header.";
 const UNDERSCORE_ADVICE: &str = "Headers: services receive request headers with underscores, which nginx drops. Remove the ones that they trust with `request_headers`.";
 
 /// The largest value of `pool.max_requests`.
@@ -84,6 +88,16 @@ impl<'a> NginxTranslator<'a> {
             .extend(scope.directive_value("expires").filter(|time| *time != "off").map(|_| EXPIRES_ADVICE));
         policies.extend(self.response_policies(scope, "proxy_hide_header"));
         let uri = crate::values::percent_encode_path(uri);
+        // With any other `Host`, the service has no reason to redirect to its own name.
+        if self.sends_upstream_name_as_host(scope, authority) && !text.contains('$') {
+            policies.extend(default_redirect_policy(
+                location,
+                scope,
+                &format!("{scheme}://{authority}"),
+                &uri,
+            ));
+        }
+        self.output.advice.extend(allows_caching_only_on_success(scope).then_some(CACHED_ERROR_ADVICE));
         let changes = match (rewrite, own) {
             (Some(rewrite), _) => vec![PathRewrite::Replace(rewrite)],
             (None, Some(_)) if uri.len() > 1 => {

@@ -1,10 +1,12 @@
-//! Recognizes the `proxy_set_header` directives that need no `request_headers` policy.
+//! Recognizes the header directives that need no policy, and the changes of headers that nginx makes without a directive.
 
-use super::scope::Scope;
+use gogate_config::spec::{HeaderEditSpec, Map, PolicySpec, ReplaceValueSpec};
+
+use super::{conditions::location_path, scope::Scope};
 use crate::{
-    policies::{GATEWAY_HEADERS, MANAGED_HEADERS},
+    policies::{GATEWAY_HEADERS, MANAGED_HEADERS, Policy},
     syntax::Directive,
-    values::list_contains,
+    values::{escape_regex, list_contains, percent_encode_path},
 };
 
 /// nginx variables whose values match those that gogate already sends in `Host` and the forwarding headers.
@@ -35,4 +37,40 @@ pub(super) fn find_copied_header<'a>(scope: &Scope<'a>, header: &Directive) -> O
 /// Returns whether `variable` is the header `name` in nginx's spelling, as `$http_x_user` is for `X-User`.
 fn is_header_variable(variable: &str, prefix: &str, name: &str) -> bool {
     variable.strip_prefix(prefix).is_some_and(|own| own.replace('_', "-").eq_ignore_ascii_case(name))
+}
+
+/// Translates `proxy_redirect default`, which turns a redirect to the target of `proxy_pass` into one to the location. That target
+/// consists of `origin` and `uri`.
+pub(super) fn default_redirect_policy(
+    location: &Directive,
+    scope: &Scope<'_>,
+    origin: &str,
+    uri: &str,
+) -> Option<Policy> {
+    let rules = scope.directives_named("proxy_redirect");
+    if !rules.is_empty() && rules.iter().all(|rule| rule.argument(0) != "default") {
+        return None;
+    }
+    let (from, to) = if uri.is_empty() {
+        ("/", "/".to_owned())
+    } else {
+        (uri, percent_encode_path(&location_path(location)))
+    };
+    let replacement = ReplaceValueSpec {
+        regex: Some(format!("^{}", escape_regex(&format!("{origin}{from}")))),
+        with: Some(to.replace('$', "$$")),
+    };
+    let edit =
+        HeaderEditSpec { replace: Map::from([("Location".to_owned(), replacement)]), ..Default::default() };
+    Some(Policy::new("redirects", PolicySpec { response_headers: Some(edit), ..Default::default() }))
+}
+
+/// Returns whether an `add_header` allows caching, and nginx applies it only to successful responses and redirects.
+pub(super) fn allows_caching_only_on_success(scope: &Scope<'_>) -> bool {
+    scope.directives_named("add_header").into_iter().any(|header| {
+        let value = header.argument(1).replace("max-age=0", "");
+        header.argument(0).eq_ignore_ascii_case("cache-control")
+            && (value.contains("max-age") || value.contains("s-maxage"))
+            && header.argument(2) != "always"
+    })
 }

@@ -15,10 +15,14 @@ fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
         &whole,
         &["ttl: 5m", "stale_while_revalidate: 2h", "stale_if_error: 2h"],
     );
-    assert_translation(Format::Nginx, &config(""), &["cache: {}"]);
+    assert_translation(Format::Nginx, &config(""), &["cache: { ttl: 0s }"]);
     let rules = "proxy_cache_key $host$uri; proxy_cache_lock_timeout 20s;";
     assert_translation(Format::Nginx, &config(rules), &["ignore_query: [\"*\"]", "lock_timeout: 20s"]);
-    assert_translation(Format::Nginx, &config("proxy_cache_key $host$uri$is_args$args;"), &["cache: {}"]);
+    assert_translation(
+        Format::Nginx,
+        &config("proxy_cache_key $host$uri$is_args$args;"),
+        &["cache: { ttl: 0s }"],
+    );
     assert_translation(Format::Nginx, &config("proxy_cache off;"), &["!cache: {"]);
     for rule in [
         "proxy_cache_key $request_uri$cookie_user;",
@@ -27,6 +31,22 @@ fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
         "proxy_no_cache $http_authorization;",
     ] {
         assert_translation(Format::Nginx, &config(rule), &["!cache: {", "responses are not cached"]);
+    }
+}
+
+#[test]
+fn a_redirect_to_the_target_of_proxy_pass_leads_to_its_location() {
+    for (directives, expected) in [
+        ("proxy_pass http://app.test/v1/;", &[r"^http://app\.test/v1/", "with: /shop/"][..]),
+        ("proxy_pass http://app.test; proxy_redirect default;", &[r"^http://app\.test/", "Location"]),
+        ("proxy_pass http://app.test; proxy_redirect off;", &["!Location"]),
+        ("proxy_pass http://app.test; proxy_set_header Host $host;", &["!Location"]),
+    ] {
+        assert_translation(
+            Format::Nginx,
+            &nginx_config(&format!("location /shop/ {{ {directives} }}")),
+            expected,
+        );
     }
 }
 

@@ -251,6 +251,8 @@ fn differences_in_headers_and_limits_are_reported() {
         ("location /a { root /srv; charset UTF-8; }", "!declared as UTF-8"),
         ("proxy_cache z; proxy_cache_valid 200 1d; proxy_cache_valid 404 1s;", "proxy_cache_valid 404 1s ("),
         ("location /a { root /srv; etag off; }", "etag off (files get an `ETag`"),
+        ("add_header Cache-Control max-age=60;", "which browsers then cache"),
+        ("add_header Cache-Control max-age=60 always;", "!which browsers then cache"),
         ("add_header X-Cache $upstream_cache_status;", "in `Cache-Status`"),
         ("location /a { root /srv; try_files $uri$suffix $uri =404; }", "does not look for $uri$suffix"),
         ("location /a { client_max_body_size 1k; rewrite ^ /b last; }", "body limit of the next route"),
