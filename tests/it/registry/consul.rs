@@ -551,3 +551,24 @@ fn the_calls_of_a_machine_whose_instance_is_gone_do_not_affect_its_namesake() {
     }
     first.await_check_statuses(&["passing"]);
 }
+
+#[test]
+fn an_external_service_keeps_its_checks_when_it_is_registered_again_without_any() {
+    let cluster = TestCluster::start(1);
+    let client = Client(cluster.admin(0), &[]);
+    let register = |node: &str, port: u16, check: Value| {
+        let service = json!({ "Service": "db", "Port": port });
+        let entry = json!({ "Node": node, "Address": "127.0.1.1", "Service": service, "Check": check });
+        assert_eq!(client.call("PUT", "/v1/catalog/register", &entry.to_string()).text(), "true");
+    };
+    let field = |pointer: &str| client.get_field_of_each_entry("health/checks/db", pointer);
+    register("db1", 1, json!({ "Status": "warning" }));
+    register("db2", 2, json!({ "Status": "critical" }));
+    for (node, port) in [("db1", 1), ("db2", 2), ("db1", 3), ("db2", 4), ("db3", 5)] {
+        register(node, port, Value::Null);
+        assert_eq!(field("/Status"), json!(["warning", "critical"]), "{node}:{port}");
+        assert_eq!(field("/CheckID"), json!(["service:db", "service:db"]), "{node}:{port}");
+    }
+    register("db2", 4, json!({ "Status": "passing" }));
+    assert_eq!(field("/Status"), json!(["warning", "passing"]));
+}

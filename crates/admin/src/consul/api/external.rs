@@ -1,12 +1,12 @@
 //! The write calls of Consul's catalog API, for machines without an agent such as a managed database.
 //!
-//! Nothing runs the checks of such a machine. Each check keeps its status until the entry is registered again.
+//! Nothing runs the checks of such a machine. Each check keeps its status until the entry is registered again with checks.
 
 use std::sync::Arc;
 
 use gogate_cluster::state::{
     Agent, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, InstanceHealth, NewCheck,
-    STATIC_CHECK_TTL_MS,
+    Ownership, Registration, STATIC_CHECK_TTL_MS,
 };
 
 use super::{
@@ -33,7 +33,7 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
         .ok_or_else(|| invalid_field("Service", "is missing: gogate stores no nodes without services"))?;
     let (registration, mut details) = registration::parse_instance(service, "Service", address)?;
     let bodies = entry.check_bodies()?.into_iter().enumerate();
-    let checks = bodies
+    let mut checks: Vec<NewCheck> = bodies
         .map(|(index, check)| static_check(check, &registration.id, index))
         .collect::<Result<_, _>>()?;
     let metadata = entry.string_map("NodeMeta")?;
@@ -45,6 +45,14 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
         details.tagged_addresses.node = entry.string_map("TaggedAddresses")?;
     }
     let agent = Agent::External { name: name.to_owned(), address: address.to_owned(), metadata };
+    if checks.is_empty() {
+        let cluster = &write.context.cluster;
+        cluster.linearizable(time_left(write.deadline)).await?;
+        let previous = cluster.read(|state| state.registry().resolve_instance(&registration.id, &agent));
+        if let Some(previous) = previous.filter(|listed| listed.ownership(&agent) == Ownership::SameMachine) {
+            checks = retained_checks(&previous, &registration);
+        }
+    }
     let subject = format!("{} of {} at {name}", registration.id, registration.name);
     write.register(ParsedService { registration, checks, details }, agent, false, &body).await?;
     Ok(success(subject))
@@ -60,7 +68,7 @@ pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiErro
     if id.is_none() && entry.text("CheckID", TEXT_BYTES_MAX)?.is_some() {
         return Err(invalid_field(
             "CheckID",
-            "cannot be removed alone: register the service again without the check",
+            "cannot be removed alone: register the service again with only its other checks, or deregister the service",
         ));
     }
     let is_meant = |listed: &InstanceHealth| {
@@ -92,6 +100,23 @@ fn static_check(body: Object<'_>, instance: &str, index: usize) -> Result<NewChe
         deregister_after_ms: None,
     };
     Ok(NewCheck { definition: Arc::new(definition), status: body.status()?.or(Some(CheckStatus::Critical)) })
+}
+
+/// Returns the static checks of `previous`, for a registration that replaces it and has no checks of its own.
+fn retained_checks(previous: &InstanceHealth, registration: &Registration) -> Vec<NewCheck> {
+    // The registry passes on a status only if the name and address are unchanged. Rely on that where possible, so that a
+    // concurrent change of the status is not overwritten.
+    let has_moved =
+        previous.instance.name != registration.name || previous.instance.address != registration.address;
+    let checks =
+        previous.checks().iter().filter(|check| check.definition.ttl_ms() == Some(STATIC_CHECK_TTL_MS));
+    checks
+        .map(|check| {
+            let id = previous.plain_id(&check.definition.id).into();
+            let definition = Arc::new(CheckDefinition { id, ..CheckDefinition::clone(&check.definition) });
+            NewCheck { definition, status: has_moved.then_some(check.status) }
+        })
+        .collect()
 }
 
 fn success(subject: String) -> Response {
