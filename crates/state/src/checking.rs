@@ -46,7 +46,13 @@ impl State {
     ) -> Result<(), Refusal> {
         match change {
             CheckChange::Register { registration, registrar, checks, keeps_others } => {
-                let planned = self.registry.plan_registration(registration, checks, keeps_others, now_ms)?;
+                let planned = self.registry.plan_registration(
+                    registration,
+                    checks,
+                    keeps_others,
+                    self.format(),
+                    now_ms,
+                )?;
                 self.apply_planned_registration(planned, registrar, now_ms, changes)
             }
             CheckChange::RegisterAtAgent { registration, registrar, checks, keeps_others, details } => {
@@ -98,8 +104,13 @@ impl State {
                 let InstanceHealth { instance, is_checked, .. } = self.require_instance_health(&id)?;
                 let registrar = registrar.map(|registrar| Registrar { is_checked, ..registrar });
                 let registrar = registrar.or_else(|| self.registry.current_registrar_without_quota(&id));
-                let planned =
-                    self.registry.plan_registration(registration_of(&instance), vec![check], true, now_ms)?;
+                let planned = self.registry.plan_registration(
+                    registration_of(&instance),
+                    vec![check],
+                    true,
+                    self.format(),
+                    now_ms,
+                )?;
                 self.apply_planned_registration(planned, registrar, now_ms, changes)
             }
             CheckChange::Remove { id, check } => {

@@ -572,3 +572,15 @@ fn an_external_service_keeps_its_checks_when_it_is_registered_again_without_any(
     register("db2", 4, json!({ "Status": "passing" }));
     assert_eq!(field("/Status"), json!(["warning", "passing"]));
 }
+
+#[test]
+fn a_check_keeps_its_status_when_it_is_registered_again_with_another_ttl() {
+    let cluster = TestCluster::start(1);
+    let (client, address) = (Client(cluster.admin(0), &[]), free_address());
+    client.register("a", address, &json!({ "TTL": "1h", "Status": "passing" }));
+    client.register("a", address, &json!({ "TTL": "2h" }));
+    assert_eq!(client.get_field_of_each_entry("health/checks/api", "/Status"), json!(["passing"]));
+    assert_eq!(client.read("services/a")["ttl"], "7200s");
+    client.register("a", address, &json!({ "TTL": "1s" }));
+    client.await_check_statuses(&["critical"]);
+}

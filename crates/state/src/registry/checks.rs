@@ -22,6 +22,9 @@ use super::{
 /// The output of a check that was not renewed within its TTL.
 const TTL_EXPIRED_OUTPUT: &str = "TTL expired";
 
+/// The first storage format in which a check keeps its status when it is registered again with another TTL.
+const STATUS_SURVIVES_NEW_TTL_SINCE: u8 = 9;
+
 /// A live or expired instance together with its health checks.
 #[derive(Debug, Clone)]
 pub struct InstanceHealth {
@@ -228,6 +231,7 @@ impl Registry {
         registration: Registration,
         new: Vec<NewCheck>,
         keeps_others: bool,
+        format: u8,
         now_ms: u64,
     ) -> Result<PlannedRegistration, Refusal> {
         let Registration { id, name, address, .. } = &registration;
@@ -237,7 +241,7 @@ impl Registry {
         let is_new = |check: &Check| new.iter().any(|new| new.definition.id == check.definition.id);
         let mut checks: Vec<Check> =
             before.iter().filter(|check| keeps_others && !is_new(check)).cloned().collect();
-        for new in new {
+        for mut new in new {
             let check = new.definition.id.clone();
             let has_ttl = |other: &InstanceHealth| {
                 other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some())
@@ -252,7 +256,15 @@ impl Registry {
             {
                 return Err(Refusal::CheckTaken { check });
             }
-            checks.push(Check::new(new, before.iter().find(|own| own.definition.id == check), now_ms));
+            let replaced = before.iter().find(|own| own.definition.id == check);
+            if format >= STATUS_SURVIVES_NEW_TTL_SINCE
+                && let Some(replaced) = replaced
+                && let (Some(old_ms), Some(new_ms)) = (replaced.definition.ttl_ms(), new.definition.ttl_ms())
+                && old_ms != new_ms
+            {
+                new.status = new.status.or(Some(replaced.status));
+            }
+            checks.push(Check::new(new, replaced, now_ms));
         }
         if checks.len() > CHECKS_MAX {
             return Err(Refusal::TooManyChecks { max: CHECKS_MAX as u64 });
