@@ -11,7 +11,7 @@ use super::{
     held::HoldExpiry,
     instance_set::InstanceSet,
     once::{restore_metadata_and_tags, strip_metadata_and_tags},
-    registry::OldAndNewInstance,
+    registry::{LAPSED_ADDRESSABLE_SINCE, OldAndNewInstance},
     types::Instance,
     uploads::decode_upload,
     withdrawals::WITHDRAWALS_SINCE,
@@ -85,11 +85,13 @@ impl State {
                     end_ms: now_ms.saturating_add(for_ms),
                     until_ms: at_ms.saturating_add(for_ms),
                 });
-                let held = self.registry.hold_back(id, reason, now_ms, end);
+                let format = self.format();
+                let held = self.registry.hold_back(id, reason, now_ms, end, format);
                 self.record_hold_change(held, changes)
             }
             Command::Release { id, reason } => {
-                let released = self.registry.release(id, reason);
+                let format = self.format();
+                let released = self.registry.release(id, reason, format);
                 self.record_hold_change(released, changes)
             }
             Command::PutDocument(document) => {
@@ -298,6 +300,11 @@ impl State {
     }
 
     fn deregister(&mut self, id: Arc<str>, changes: &mut Vec<Change>) -> Outcome {
+        if self.format() >= LAPSED_ADDRESSABLE_SINCE && self.registry.expired_instance(&id).is_some() {
+            let effect = self.registry.remove_live_or_expired(&id);
+            self.record_check_effects(effect, changes);
+            return Outcome::Deregistered { index: self.index };
+        }
         match self.registry.remove(&id) {
             None => Outcome::Refused(Refusal::UnknownInstance { id }),
             Some(instance) => {

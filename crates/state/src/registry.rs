@@ -47,6 +47,10 @@ pub const SPREAD_MIN: usize = 20;
 /// before the nodes run out of memory. Existing instances can still be replaced at the limit.
 pub const INSTANCES_MAX: usize = 1_000_000;
 
+/// The first storage format in which gogate's own API can deregister, disable and enable an expired instance that is
+/// retained for its health checks.
+pub(super) const LAPSED_ADDRESSABLE_SINCE: u8 = 9;
+
 /// All instances, by id, by service and by deadline.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "RegistrySnapshot")]
@@ -388,8 +392,9 @@ impl Registry {
         reason: HoldReason,
         now_ms: u64,
         end: Option<HoldExpiry>,
+        format: u8,
     ) -> Result<Option<OldAndNewInstance>, Refusal> {
-        if !self.instances.contains_key(&id) {
+        if !self.can_be_held(&id, format) {
             return Err(Refusal::UnknownInstance { id });
         }
         self.held.add(id.clone(), reason, now_ms, end);
@@ -402,11 +407,17 @@ impl Registry {
         &mut self,
         id: Arc<str>,
         reason: HoldReason,
+        format: u8,
     ) -> Result<Option<OldAndNewInstance>, Refusal> {
-        if !self.held.remove(&id, reason) && !self.instances.contains_key(&id) {
+        if !self.held.remove(&id, reason) && !self.can_be_held(&id, format) {
             return Err(Refusal::UnknownInstance { id });
         }
         Ok(self.refresh_hold(&id))
+    }
+
+    fn can_be_held(&self, id: &str, format: u8) -> bool {
+        self.instances.contains_key(id)
+            || (format >= LAPSED_ADDRESSABLE_SINCE && self.lapsed.contains_key(id))
     }
 
     /// Ends the expired exclusions from load balancing, and returns the instances whose status changed.

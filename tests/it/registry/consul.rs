@@ -584,3 +584,25 @@ fn a_check_keeps_its_status_when_it_is_registered_again_with_another_ttl() {
     client.register("a", address, &json!({ "TTL": "1s" }));
     client.await_check_statuses(&["critical"]);
 }
+
+#[test]
+fn service_commands_disable_and_deregister_an_expired_instance() {
+    let cluster = TestCluster::start(1);
+    let (client, address) = (Client(cluster.admin(0), &[]), free_address());
+    let command = |verb: &str, id: &str| {
+        let (code, _, errors) = cluster.cli(Some(0), &["service", verb, id]);
+        assert_eq!(code, Some(0), "{verb}: {errors}");
+    };
+    for id in ["a", "b"] {
+        client.register(id, address, &json!({ "TTL": "1s", "Status": "passing" }));
+    }
+    client.await_check_statuses(&["critical", "critical"]);
+    let (_, _, errors) = cluster.cli(Some(0), &["service", "get", "a"]);
+    assert!(errors.contains("`gogate service deregister a` removes it"), "{errors}");
+    command("deregister", "a");
+    assert_eq!(client.get_field_of_each_entry("health/checks/api", "/ServiceID"), json!(["b"]));
+    command("enable", "b");
+    command("disable", "b");
+    client.register("b", address, &json!({ "TTL": "1h", "Status": "passing" }));
+    assert_eq!(client.read("services/b")["held_back"]["reason"], "disabled");
+}

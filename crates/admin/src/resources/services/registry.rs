@@ -225,6 +225,14 @@ pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
         let found = state.registry().get(&id).cloned();
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
     });
+    if found.is_none()
+        && context.cluster.read(|state| state.registry().listed(&id).is_some_and(|own| own.is_lapsed))
+    {
+        return Err(ApiError::NotFound(format!(
+            "the instance `{id}` has expired, and is retained because a report of its Consul check can restore it: \
+             `gogate service deregister {id}` removes it"
+        )));
+    }
     let (expires_in_ms, instance) = found.ok_or_else(|| match context.published.services().contains(&*id) {
         true => ApiError::NotFound(format!(
             "`{id}` is the name of a service, not the id of an instance: `gogate service list {id}` shows its instances, and \
