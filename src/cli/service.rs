@@ -188,6 +188,7 @@ impl Service {
                 let body = json!(api::Disabled { r#for: lasts.clone() });
                 let call = Request::new(operations::services::DISABLE, [&id]).json(&body).once();
                 execute(client, &call).await?;
+                point_to_namesakes(client, &id).await;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
                 report(
                     output,
@@ -236,6 +237,21 @@ impl Service {
                 })
             }
         }
+    }
+}
+
+/// Names the instances that other machines have registered with the Consul ID `id`, because the user may have meant one of them.
+async fn point_to_namesakes(client: &Client, id: &str) {
+    let prefix = format!("{id}@");
+    let call = Request::new(operations::services::LIST, []).query("search", &prefix);
+    let Ok((instances, _)) = fetch(client, &call).await else { return };
+    let others: Vec<&str> =
+        instances.iter().map(|other| &*other.id).filter(|other| other.starts_with(&prefix)).collect();
+    if !others.is_empty() {
+        eprintln!(
+            "note: these instances have a similar id and are not affected: {}",
+            printable(&join_names(&others))
+        );
     }
 }
 

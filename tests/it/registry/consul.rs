@@ -524,8 +524,8 @@ fn a_node_is_listed_with_its_services_checks_and_tagged_addresses() {
     assert_eq!((client.read("catalog/node/none"), client.read("health/node/none")), (Value::Null, json!([])));
 }
 
-#[test]
-fn the_calls_of_a_machine_whose_instance_is_gone_do_not_affect_its_namesake() {
+/// Starts two nodes whose callers count as different machines. Returns the cluster and the index of the second node.
+fn start_two_machines() -> (TestCluster, usize) {
     // A caller on loopback counts as the machine of its node, so the second node needs another address.
     let mut cluster = TestCluster::start(1);
     let joining = cluster.prepare_joining_node("voter");
@@ -537,6 +537,12 @@ fn the_calls_of_a_machine_whose_instance_is_gone_do_not_affect_its_namesake() {
         (Some(0), ..) => Ok(()),
         (_, _, error) => Err(error),
     });
+    (cluster, joining)
+}
+
+#[test]
+fn the_calls_of_a_machine_whose_instance_is_gone_do_not_affect_its_namesake() {
+    let (cluster, joining) = start_two_machines();
     let [first, second] = [0, joining].map(|node| Client(cluster.admin(node), &[]));
     first.register("web", "192.0.2.1:80".parse().unwrap(), &json!({ "TTL": "1h", "Status": "passing" }));
     second.register("web", "192.0.2.2:80".parse().unwrap(), &json!({ "TTL": "1h" }));
@@ -605,4 +611,31 @@ fn service_commands_disable_and_deregister_an_expired_instance() {
     command("disable", "b");
     client.register("b", address, &json!({ "TTL": "1h", "Status": "passing" }));
     assert_eq!(client.read("services/b")["held_back"]["reason"], "disabled");
+}
+
+#[test]
+fn namesakes_stay_apart_in_reads_and_after_a_restart_of_the_node() {
+    let (mut cluster, joining) = start_two_machines();
+    let [first, second] = [0, joining].map(|node| Client(cluster.admin(node), &[]));
+    let check = json!({ "TTL": "1h", "Status": "passing" });
+    first.register("web", "127.0.1.1:80".parse().unwrap(), &check);
+    assert_eq!(second.read("agent/service/web")["Address"], "127.0.1.1");
+    second.register("web", "127.0.1.2:80".parse().unwrap(), &check);
+    cluster.await_log(joining, &["another machine has registered the same id", "web@127.0.0.2"], 1);
+    let (_, _, errors) = cluster.cli(Some(0), &["service", "disable", "web"]);
+    assert!(errors.contains("web@127.0.0.2"), "{errors}");
+    first.put("service/maintenance/web?enable=false", "");
+
+    cluster.kill(joining);
+    cluster.start_node(joining);
+    // A linearizable read waits until the node has caught up.
+    second.read("catalog/nodes");
+    assert_eq!(second.read("agent/service/web")["Address"], "127.0.1.2");
+    second.put("service/deregister/web", "");
+    for (method, path) in
+        [("GET", "service/web"), ("GET", "health/service/id/web"), ("PUT", "service/deregister/web")]
+    {
+        assert_eq!(second.call(method, &format!("/v1/agent/{path}"), "").status, 404, "{path}");
+    }
+    first.await_check_statuses(&["passing"]);
 }

@@ -1,4 +1,4 @@
-//! Remembers which machines have registered an id through this node's Consul API.
+//! Remembers which of the machines that call this node's Consul API have registered an id.
 //!
 //! Machines that have their own Consul agents often use the same id. A machine that repeats its deregistration, or whose
 //! instance was replaced, must not remove the instance of another machine.

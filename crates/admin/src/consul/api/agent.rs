@@ -15,7 +15,7 @@ use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
 use super::{
-    ownership::{callers_agent, callers_host},
+    ownership::{callers_agent, callers_host, is_foreign_namesake, remember_own_instance},
     parameters::{Parameters, default_request_deadline, rest_of_path},
     registration::{self, CheckedInstance, Object, ParsedService},
     shapes::{implied_ttl_check_id, status_name},
@@ -149,7 +149,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     let agent = write.agent();
     let mut owners: Vec<_> =
         write.context.cluster.read(|state| state.registry().resolve_check(&check, &agent).collect());
-    owners.retain(|(listed, _)| !write.is_foreign_namesake(listed, &agent));
+    owners.retain(|(listed, _)| !is_foreign_namesake(write.context, listed, &agent));
     let best = owners.iter().map(|(listed, _)| listed.ownership(&agent)).max();
     owners.retain(|(listed, _)| Some(listed.ownership(&agent)) == best);
     let (instance, check) = match &*owners {
@@ -242,7 +242,14 @@ impl<'a> WriteRequest<'a> {
             .iter()
             .flatten()
             .try_for_each(|listed| caller.check_may_change_service(&listed.instance.name))?;
-        let [previous, ..] = candidates;
+        let [previous, first_with_id, _] = candidates;
+        if previous.is_none()
+            && let Some(first) = first_with_id
+            && matches!(agent, Agent::Client { .. })
+        {
+            let stored_id = format!("{}{}", registration.id, agent.id_suffix());
+            tracing::warn!(id = %registration.id, stored_id, other = first.instance.address, "another machine has registered the same id; `gogate service` commands need the stored id, and unique ids are safer");
+        }
         if let Some(previous) = &previous
             && previous.ownership(&agent) == Ownership::SameNode
             && previous.instance.address != registration.address
@@ -319,7 +326,8 @@ impl<'a> WriteRequest<'a> {
         let agent = self.agent();
         let found = self.context.cluster.read(|state| state.registry().resolve_instance(id, &agent));
         if let Some(found) = &found {
-            if self.is_foreign_namesake(found, &agent) {
+            remember_own_instance(self.context, found, &agent);
+            if is_foreign_namesake(self.context, found, &agent) {
                 return Err(Refusal::UnknownInstance { id: id.into() }.into());
             }
             self.caller.check_may_change_service(&found.instance.name)?;
@@ -335,18 +343,6 @@ impl<'a> WriteRequest<'a> {
             None if self.caller.is_limited() => Err(Refusal::UnknownInstance { id: id.into() }.into()),
             None => Ok(id),
         }
-    }
-
-    /// Returns whether an instance belongs to a machine at another node, although the caller's machine has registered the same id. The
-    /// caller then means its own instance, which was removed.
-    fn is_foreign_namesake(&self, listed: &InstanceHealth, agent: &Agent) -> bool {
-        let Agent::Client { host, .. } = agent else { return false };
-        listed.ownership(agent) == Ownership::Foreign
-            && self
-                .context
-                .views
-                .consul_registrants
-                .has_registered(host, listed.plain_id(&listed.instance.id))
     }
 
     /// Fails if the caller's machine has registered the id of the stored instance `id`, but that instance is another machine's.
@@ -424,6 +420,7 @@ impl<'a> WriteRequest<'a> {
             self.find_by_ttl_check(&check, &agent).ok_or_else(|| unknown_check_error(&check))?;
         let id = listed.instance.id.clone();
         caller.check_may_change_service(&listed.instance.name)?;
+        remember_own_instance(context, &listed, &agent);
         let current_status = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
         let is_recorded = match listed.is_lapsed {
             true => status == CheckStatus::Critical,
@@ -453,7 +450,7 @@ impl<'a> WriteRequest<'a> {
                 .resolve_check(check, agent)
                 .filter(|(listed, check)| {
                     listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some())
-                        && !self.is_foreign_namesake(listed, agent)
+                        && !is_foreign_namesake(self.context, listed, agent)
                 })
                 .max_by_key(|(listed, _)| (listed.ownership(agent), listed.instance.epoch))
                 .or_else(implied)

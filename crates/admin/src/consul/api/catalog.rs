@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 
 use super::{
     filter::Filter,
-    ownership::{callers_agent, is_listed_for},
+    ownership::{callers_agent, is_foreign_namesake, is_listed_for},
     parameters::{Parameters, parse_go_duration, rest_of_path},
     shapes,
 };
@@ -317,6 +317,7 @@ impl<'a> ReadRequest<'a> {
         let agent = callers_agent(self.context, caller);
         let found =
             self.run_blocking_query(None, |state| state.registry().resolve_instance(id, &agent)).await?;
+        let found = found.filter(|listed| !is_foreign_namesake(self.context, listed, &agent));
         Ok(found.ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?)
     }
 

@@ -25,6 +25,25 @@ pub(super) fn callers_host(context: &Context, caller: &Caller) -> String {
     own.map_or_else(|| from.to_string(), |own| host_and_port(&own.peer).0.to_owned())
 }
 
+/// Returns whether an instance belongs to a machine at another node, although the caller's machine has registered the same id. The
+/// caller then means its own instance, which was removed.
+pub(super) fn is_foreign_namesake(context: &Context, listed: &InstanceHealth, caller: &Agent) -> bool {
+    let Agent::Client { host, .. } = caller else { return false };
+    listed.ownership(caller) == Ownership::Foreign
+        && context.views.consul_registrants.has_registered(host, listed.plain_id(&listed.instance.id))
+}
+
+/// Records the instance's id for the caller's machine, if that machine has registered the instance. This node may not have seen
+/// the registration, because it has restarted since or the caller used another node.
+pub(super) fn remember_own_instance(context: &Context, listed: &InstanceHealth, caller: &Agent) {
+    let owner = listed.consul().and_then(|details| details.agent.as_ref());
+    if let (Agent::Client { host, .. }, Some(Agent::Client { host: owners_host, .. })) = (caller, owner)
+        && host == owners_host
+    {
+        context.views.consul_registrants.record(host, listed.plain_id(&listed.instance.id));
+    }
+}
+
 /// Returns whether `agent/services` and similar calls list the instance for `caller`.
 pub(super) fn is_listed_for(listed: &InstanceHealth, caller: &Agent) -> bool {
     // Nomad deregisters every such id that it does not run, and several of its machines may share one node.
