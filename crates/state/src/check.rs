@@ -26,7 +26,7 @@ pub enum CheckStatus {
 /// The settings with which a health check was registered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckDefinition {
-    /// The check's id. It is unique within the instance, and among all TTL checks.
+    /// The check's id. It is unique within the instance. Only instances of one service can share the id of a TTL check.
     pub id: Arc<str>,
     /// A display name.
     pub name: String,

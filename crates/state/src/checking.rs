@@ -50,6 +50,7 @@ impl State {
                     registration,
                     checks,
                     keeps_others,
+                    None,
                     self.format(),
                     now_ms,
                 )?;
@@ -82,8 +83,16 @@ impl State {
                 }
                 append_to_ids(&mut registration, &mut checks, &details.id_suffix);
                 let id = registration.id.clone();
-                let register = CheckChange::Register { registration, registrar, checks, keeps_others };
-                self.try_apply_check_change(register, now_ms, changes)?;
+                let (agent, format) = (details.agent.as_ref(), self.format());
+                let planned = self.registry.plan_registration(
+                    registration,
+                    checks,
+                    keeps_others,
+                    agent,
+                    format,
+                    now_ms,
+                )?;
+                self.apply_planned_registration(planned, registrar, now_ms, changes)?;
                 self.update_consul_details(id, |stored| {
                     let kept_probes = std::mem::replace(stored, *details).probes;
                     for (check, options) in kept_probes {
@@ -101,13 +110,16 @@ impl State {
                 self.update_consul_details(id, |stored| drop(stored.probes.insert(check_id, options)))
             }
             CheckChange::Add { id, registrar, check } => {
-                let InstanceHealth { instance, is_checked, .. } = self.require_instance_health(&id)?;
+                let InstanceHealth { instance, is_checked, consul, .. } =
+                    self.require_instance_health(&id)?;
+                let agent = consul.as_ref().and_then(|details| details.agent.as_ref());
                 let registrar = registrar.map(|registrar| Registrar { is_checked, ..registrar });
                 let registrar = registrar.or_else(|| self.registry.current_registrar_without_quota(&id));
                 let planned = self.registry.plan_registration(
                     registration_of(&instance),
                     vec![check],
                     true,
+                    agent,
                     self.format(),
                     now_ms,
                 )?;

@@ -639,3 +639,23 @@ fn namesakes_stay_apart_in_reads_and_after_a_restart_of_the_node() {
     }
     first.await_check_statuses(&["passing"]);
 }
+
+#[test]
+fn instances_at_different_nodes_can_share_a_check_id() {
+    let (cluster, joining) = start_two_machines();
+    let [first, second] = [0, joining].map(|node| Client(cluster.admin(node), &[]));
+    let check = json!({ "CheckID": "alive", "TTL": "1h" });
+    first.register("a", "127.0.1.1:80".parse().unwrap(), &check);
+    second.register("b", "127.0.1.2:80".parse().unwrap(), &check);
+    first.put("check/pass/alive", "");
+    second.put("check/warn/alive", "");
+    first.await_check_statuses(&["passing", "warning"]);
+
+    let at_same_node = registration_json("c", free_address(), &check);
+    assert_eq!(first.call("PUT", "/v1/agent/service/register", &at_same_node).status, 400);
+    second.put("service/deregister/b", "");
+    for path in ["check/fail/alive", "check/deregister/alive"] {
+        assert_eq!(second.call("PUT", &format!("/v1/agent/{path}"), "").status, 404, "{path}");
+    }
+    first.await_check_statuses(&["passing"]);
+}

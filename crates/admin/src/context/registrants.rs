@@ -10,8 +10,8 @@ use std::{
 
 use parking_lot::Mutex;
 
-/// The node remembers at least this many registrations, and at most twice as many.
-const GENERATION_MAX: usize = 50_000;
+/// The node remembers at least this many ids of instances and checks, and at most twice as many.
+const GENERATION_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Registrants {
@@ -20,7 +20,20 @@ pub(crate) struct Registrants {
     generations: Mutex<[HashSet<u64>; 2]>,
 }
 
+/// Returns the key of a check's id. It differs from every instance id, because those contain no newline.
+fn check_key(check: &str) -> String {
+    format!("\n{check}")
+}
+
 impl Registrants {
+    pub(crate) fn record_check(&self, host: &str, check: &str) {
+        self.record(host, &check_key(check));
+    }
+
+    pub(crate) fn has_registered_check(&self, host: &str, check: &str) -> bool {
+        self.has_registered(host, &check_key(check))
+    }
+
     pub(crate) fn record(&self, host: &str, id: &str) {
         let [current, previous] = &mut *self.generations.lock();
         if current.len() >= GENERATION_MAX {

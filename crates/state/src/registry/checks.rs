@@ -12,7 +12,7 @@ use super::{
     super::{
         check::{CHECKS_MAX, Check, CheckStatus, Checks, NewCheck, split_heartbeat_id},
         command::{Heartbeat, Refusal, Registrar, Registration},
-        consul::ConsulDetails,
+        consul::{Agent, ConsulDetails, Ownership},
         held::HoldReason,
         types::Instance,
     },
@@ -24,6 +24,9 @@ const TTL_EXPIRED_OUTPUT: &str = "TTL expired";
 
 /// The first storage format in which a check keeps its status when it is registered again with another TTL.
 const STATUS_SURVIVES_NEW_TTL_SINCE: u8 = 9;
+
+/// The first storage format in which the instances of one service at different agents can have TTL checks with equal ids.
+const CHECK_IDS_PER_AGENT_SINCE: u8 = 9;
 
 /// A live or expired instance together with its health checks.
 #[derive(Debug, Clone)]
@@ -225,12 +228,14 @@ impl Registry {
 
 impl Registry {
     /// Merges `new` checks into a registration. If the instance already exists at this address, checks with
-    /// the same id pass on their status, and its other checks are retained if `keeps_others` is set.
+    /// the same id pass on their status, and its other checks are retained if `keeps_others` is set. `agent` is the owner of the
+    /// registration, if it has one.
     pub(crate) fn plan_registration(
         &self,
         registration: Registration,
         new: Vec<NewCheck>,
         keeps_others: bool,
+        agent: Option<&Agent>,
         format: u8,
         now_ms: u64,
     ) -> Result<PlannedRegistration, Refusal> {
@@ -247,9 +252,16 @@ impl Registry {
                 other.check(&check).is_some_and(|own| own.definition.ttl_ms().is_some())
             };
             // A TTL check's id must be unique among instances. An expired instance of the same service is no
-            // conflict, because it is left over from an earlier process.
+            // conflict, because it is left over from an earlier process. Nor is an instance of the same service at
+            // another agent, because a report goes to the caller's own instance. Other services always conflict,
+            // so that the token of one service cannot divert the reports of another.
+            let is_at_other_agent = |other: &InstanceHealth| {
+                format >= CHECK_IDS_PER_AGENT_SINCE
+                    && agent.is_some_and(|agent| other.ownership(agent) == Ownership::Foreign)
+            };
             let conflicts = |other: &InstanceHealth| {
-                other.instance.id != *id && !(other.is_lapsed && other.instance.name == *name)
+                other.instance.id != *id
+                    && !(other.instance.name == *name && (other.is_lapsed || is_at_other_agent(other)))
             };
             if new.definition.ttl_ms().is_some()
                 && self.with_check(&check).any(|other| conflicts(&other) && has_ttl(&other))

@@ -15,7 +15,7 @@ use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
 use super::{
-    ownership::{callers_agent, callers_host, is_foreign_namesake, remember_own_instance},
+    ownership::{callers_agent, callers_host, is_foreign_check, is_foreign_namesake, remember_own_instance},
     parameters::{Parameters, default_request_deadline, rest_of_path},
     registration::{self, CheckedInstance, Object, ParsedService},
     shapes::{implied_ttl_check_id, status_name},
@@ -149,7 +149,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     let agent = write.agent();
     let mut owners: Vec<_> =
         write.context.cluster.read(|state| state.registry().resolve_check(&check, &agent).collect());
-    owners.retain(|(listed, _)| !is_foreign_namesake(write.context, listed, &agent));
+    owners.retain(|(listed, check)| !is_foreign_check(write.context, listed, check, &agent));
     let best = owners.iter().map(|(listed, _)| listed.ownership(&agent)).max();
     owners.retain(|(listed, _)| Some(listed.ownership(&agent)) == best);
     let (instance, check) = match &*owners {
@@ -265,6 +265,9 @@ impl<'a> WriteRequest<'a> {
         let subject = format!("{} of {}", registration.id, registration.name);
         if let Agent::Client { host, .. } = &agent {
             context.views.consul_registrants.record(host, &registration.id);
+            for check in &checks {
+                context.views.consul_registrants.record_check(host, &check.definition.id);
+            }
         }
         let stores_details = self.stores_details(&details.probes.values().collect::<Vec<_>>()).await;
         let registrar = match registration_command(context, caller, registration.clone(), previous)? {
@@ -450,7 +453,7 @@ impl<'a> WriteRequest<'a> {
                 .resolve_check(check, agent)
                 .filter(|(listed, check)| {
                     listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some())
-                        && !is_foreign_namesake(self.context, listed, agent)
+                        && !is_foreign_check(self.context, listed, check, agent)
                 })
                 .max_by_key(|(listed, _)| (listed.ownership(agent), listed.instance.epoch))
                 .or_else(implied)

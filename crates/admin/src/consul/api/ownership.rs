@@ -33,14 +33,30 @@ pub(super) fn is_foreign_namesake(context: &Context, listed: &InstanceHealth, ca
         && context.views.consul_registrants.has_registered(host, listed.plain_id(&listed.instance.id))
 }
 
-/// Records the instance's id for the caller's machine, if that machine has registered the instance. This node may not have seen
-/// the registration, because it has restarted since or the caller used another node.
+/// Like [`is_foreign_namesake`], but also returns true if the caller's machine has registered a check with the id `check`.
+pub(super) fn is_foreign_check(
+    context: &Context,
+    listed: &InstanceHealth,
+    check: &str,
+    caller: &Agent,
+) -> bool {
+    let Agent::Client { host, .. } = caller else { return false };
+    is_foreign_namesake(context, listed, caller)
+        || (listed.ownership(caller) == Ownership::Foreign
+            && context.views.consul_registrants.has_registered_check(host, listed.plain_id(check)))
+}
+
+/// Records the ids of the instance and its checks for the caller's machine, if that machine has registered the instance.
+/// This node may not have seen the registration, because it has restarted since or the caller used another node.
 pub(super) fn remember_own_instance(context: &Context, listed: &InstanceHealth, caller: &Agent) {
     let owner = listed.consul().and_then(|details| details.agent.as_ref());
     if let (Agent::Client { host, .. }, Some(Agent::Client { host: owners_host, .. })) = (caller, owner)
         && host == owners_host
     {
         context.views.consul_registrants.record(host, listed.plain_id(&listed.instance.id));
+        for check in listed.checks() {
+            context.views.consul_registrants.record_check(host, listed.plain_id(&check.definition.id));
+        }
     }
 }
 
