@@ -659,3 +659,24 @@ fn instances_at_different_nodes_can_share_a_check_id() {
     }
     first.await_check_statuses(&["passing"]);
 }
+
+#[test]
+fn a_registration_warns_when_it_takes_the_address_of_a_probed_instance() {
+    let cluster = TestCluster::start(1);
+    let client = Client(cluster.admin(0), &[]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let check = json!({ "TCP": address, "Interval": "1s" });
+    client.register("a", address, &check);
+    client.await_check_statuses(&["passing"]);
+    drop(listener);
+    client.await_check_statuses(&["critical"]);
+    // Let the replicated clock pass the time of the failure.
+    std::thread::sleep(Duration::from_secs(2));
+    let other = json!({ "Name": "other", "Address": "127.0.0.1", "Port": address.port(), "Check": check });
+    client.put("service/register", &other.to_string());
+    cluster.await_log(0, &["gogate service enable a"], 1);
+    assert!(client.read("services/a")["warning"].as_str().unwrap().contains("gogate service enable a"));
+    assert_eq!(cluster.cli(Some(0), &["service", "enable", "a"]).0, Some(0));
+    assert_eq!(client.read("services/a")["held_back"]["reason"], "check failed");
+}

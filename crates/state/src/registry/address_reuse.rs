@@ -104,6 +104,17 @@ impl Registry {
         self.get(ids.next()?).filter(|other| other.has_port())
     }
 
+    /// Returns an instance of another service than `service` that has lost `address`, and has no TTL whose heartbeats would
+    /// return the address to it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn excluded_neighbour_without_ttl(&self, service: &str, address: &str) -> Option<&Arc<Instance>> {
+        self.addresses
+            .instance_ids_of_other_services(address, service)
+            .filter_map(|id| self.get(id))
+            .find(|other| other.ttl_ms == 0 && self.held.has(&other.id, HoldReason::AddressTaken))
+    }
+
     pub(crate) fn set_registration_count(&mut self, id: &str, count: u8) {
         if let Some(entry) = self.instances.get_mut(id) {
             entry.registrations_since_heartbeat = count;

@@ -257,9 +257,9 @@ impl<'a> WriteRequest<'a> {
         {
             tracing::warn!(id = %registration.id, old = previous.instance.address, new = registration.address, "a registration replaces a healthy instance of another machine; machines that share a node need different ids");
         }
-        if previous.is_none() {
-            instance_warnings::log_shared_address(context, &registration);
-        }
+        let new_instance = previous
+            .is_none()
+            .then(|| (registration.id.clone(), registration.name.clone(), registration.address.clone()));
         let previous = previous
             .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
         let subject = format!("{} of {}", registration.id, registration.name);
@@ -300,7 +300,11 @@ impl<'a> WriteRequest<'a> {
         } else {
             CheckChange::Register { registration, registrar, checks, keeps_others }
         };
-        self.propose(change, payload, subject).await
+        let response = self.propose(change, payload, subject).await?;
+        if let Some((id, name, address)) = new_instance {
+            instance_warnings::log_shared_address(context, &id, &name, &address, time_left(deadline)).await;
+        }
+        Ok(response)
     }
 
     /// Returns whether to propose a command with Consul details. During a rolling upgrade they are left out,

@@ -1,8 +1,8 @@
 //! Finds the reasons why a registered instance may not get the requests that its owner expects.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
-use gogate_cluster::state::{Instance, Registration};
+use gogate_cluster::state::{HoldReason, Instance};
 use gogate_config::problem::nearest;
 
 use crate::context::Context;
@@ -16,16 +16,42 @@ pub(crate) fn find(context: &Context, instance: &Instance, registrant: Option<Ip
         unused_service(context, &instance.name),
         foreign_loopback(context, instance, registrant),
         ignored_weight(context, instance),
+        lost_address(instance),
         registrant.and_then(|_| shared_address(context, &instance.name, &instance.address)),
     ];
     warnings.into_iter().flatten().reduce(|all, next| format!("{all}. Also, {next}"))
 }
 
 /// Logs the warning about a shared address for a client of Consul's API, whose responses cannot carry warnings.
-pub(crate) fn log_shared_address(context: &Context, registration: &Registration) {
-    if let Some(problem) = shared_address(context, &registration.name, &registration.address) {
-        tracing::warn!(id = %registration.id, problem, "a new instance has the address of another service's instance");
+pub(crate) async fn log_shared_address(
+    context: &Context,
+    id: &str,
+    name: &str,
+    address: &str,
+    timeout: Duration,
+) {
+    if shared_address(context, name, address).is_none() {
+        return;
     }
+    // The warning depends on the effect of the registration, which a follower may not have applied yet. Ignore a failure,
+    // because the registration has succeeded.
+    let _ = context.cluster.linearizable(timeout).await;
+    if let Some(problem) = shared_address(context, name, address) {
+        tracing::warn!(%id, problem, "a new instance has the address of another service's instance");
+    }
+}
+
+/// Returns a warning if the instance has lost its address, and sends no heartbeats that would return the address to it.
+fn lost_address(instance: &Instance) -> Option<String> {
+    let has_lost_address = instance.held.is_some_and(|hold| hold.reason == HoldReason::AddressTaken);
+    (has_lost_address && instance.ttl_ms == 0).then(|| lost_address_warning(instance))
+}
+
+fn lost_address_warning(Instance { id, name, .. }: &Instance) -> String {
+    format!(
+        "the instance `{id}` of `{name}` gets no requests, because another service registered its address while its check was \
+         failing; if both services run there, run `gogate service enable {id}`"
+    )
 }
 
 /// Returns a warning if the gateway document has services, but none called `name`.
@@ -68,6 +94,11 @@ fn spans_machines<'a>(peers: impl Iterator<Item = &'a str>, registrant: Option<I
 fn shared_address(context: &Context, name: &str, address: &str) -> Option<String> {
     let other =
         context.cluster.read(|state| state.registry().neighbour_without_ttl(name, address).cloned())?;
+    let excluded =
+        context.cluster.read(|state| state.registry().excluded_neighbour_without_ttl(name, address).cloned());
+    if let Some(excluded) = excluded {
+        return Some(lost_address_warning(&excluded));
+    }
     Some(format!(
         "the instance `{}` of `{}` has the same address and no TTL; deregister it if it has stopped, or its requests will reach this instance",
         other.id, other.name
