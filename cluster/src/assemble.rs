@@ -184,6 +184,7 @@ pub(crate) async fn open_node(
         differences: before.map_or_else(Arc::default, |before| before.differences.clone()),
         member_events: before.map_or_else(Arc::default, |before| before.member_events.clone()),
         is_overtaken: false.into(),
+        is_refused: false.into(),
         diverged: watch::Sender::new(None),
         grown_cluster: Mutex::default(),
         unreachable_leader: AtomicU64::new(0),

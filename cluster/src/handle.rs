@@ -384,6 +384,17 @@ impl Cluster {
         self.node().group.links.latest_refusal().get()
     }
 
+    /// Returns an explanation if a majority of the voters refuses this node. That majority can commit changes which this node never
+    /// receives. Voters that do not respond are not counted, so a partitioned node is not refused.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn majority_refusal(&self) -> Option<String> {
+        let node = self.node();
+        (node.is_refused.load(Ordering::Relaxed) && status::commit_stall(&node).is_some()).then(|| {
+            "a majority of the voters refuses this node, so no change reaches it; the line `peers` has the reason".to_owned()
+        })
+    }
+
     /// Returns an explanation if this node has formed a cluster of its own, although another cluster counts it as a member. A recovered
     /// cluster has no initial members, and is exempt.
     #[doc(hidden)]

@@ -1,5 +1,5 @@
 //! Reports in the log of each voter when another member becomes unreachable, and when it returns. Also finds out whether a node
-//! that receives no entries has fallen behind other voters.
+//! that receives no entries has fallen behind other voters, or is refused by them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -10,6 +10,7 @@ use std::{
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use crate::{
     node::{Node, live_members::query_unresponsive_members, status},
@@ -38,6 +39,14 @@ pub struct MemberEvent {
 
 pub(crate) type MemberEvents = Mutex<VecDeque<MemberEvent>>;
 
+/// The reason why a member has not reported its status.
+#[derive(PartialEq, Eq)]
+enum QueryError {
+    NoResponse,
+    /// The member does not accept this node's credentials, or belongs to another cluster.
+    Refused,
+}
+
 /// Follows the leader's list of unresponsive members, or queries the voters while this node receives no entries. Learners log
 /// nothing, because a cluster may have hundreds of them.
 pub(crate) async fn run(node: Arc<Node>) {
@@ -52,11 +61,17 @@ pub(crate) async fn run(node: Arc<Node>) {
         let own = *node.replica.applied().borrow();
         let is_overtaken = applied.values().flatten().any(|index| *index > own + HARMLESS_LAG_ENTRIES);
         node.is_overtaken.store(is_overtaken, Ordering::Relaxed);
+        let refusing: BTreeSet<NodeId> = applied
+            .iter()
+            .filter(|(_, result)| **result == Err(QueryError::Refused))
+            .map(|(id, _)| *id)
+            .collect();
+        node.is_refused.store(membership.is_majority(&refusing), Ordering::Relaxed);
         if !membership.is_voter(node.id) {
             continue;
         }
         let listed = if is_stalled {
-            applied.iter().filter(|(_, index)| index.is_none()).map(|(id, _)| *id).collect()
+            applied.iter().filter(|(_, index)| index.is_err()).map(|(id, _)| *id).collect()
         } else if let Ok(listed) = timeout(QUERY_TIMEOUT, query_unresponsive_members(&node.group)).await {
             listed
         } else {
@@ -67,7 +82,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         let probed = query_applied_indexes(&node, unreachable.difference(&listed).copied().collect()).await;
         for (id, record) in membership.nodes.iter().filter(|(id, _)| **id != node.id) {
             let (name, peer, voter) = (&record.name, &record.peer, membership.is_voter(*id));
-            let is_reachable = probed.get(id).is_some_and(Option::is_some);
+            let is_reachable = probed.get(id).is_some_and(Result::is_ok);
             if is_reachable {
                 unreachable.remove(id);
                 tracing::info!(%name, %peer, voter, "a cluster member is reachable again");
@@ -86,14 +101,25 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
-/// Returns the index of the last entry that each of these members has applied, or `None` for a member that does not respond.
-async fn query_applied_indexes(node: &Node, members: Vec<NodeId>) -> BTreeMap<NodeId, Option<u64>> {
+/// Returns the index of the last entry that each of these members has applied.
+async fn query_applied_indexes(
+    node: &Node,
+    members: Vec<NodeId>,
+) -> BTreeMap<NodeId, Result<u64, QueryError>> {
     let indexes = join_all(members.iter().map(|id| query_applied_index(node, *id))).await;
     members.into_iter().zip(indexes).collect()
 }
 
-async fn query_applied_index(node: &Node, member: NodeId) -> Option<u64> {
-    let link = node.group.link_to_member(member)?;
-    let query = status::query_status(&link, status::REQUEST_WITHOUT_RATE_LIMITS);
-    Some(timeout(QUERY_TIMEOUT, query).await.ok()??.applied)
+async fn query_applied_index(node: &Node, member: NodeId) -> Result<u64, QueryError> {
+    let link = node.group.link_to_member(member).ok_or(QueryError::NoResponse)?;
+    let (mut client, request) = (link.client(), link.request(status::REQUEST_WITHOUT_RATE_LIMITS, None));
+    let reply = timeout(QUERY_TIMEOUT, client.status(request)).await.map_err(|_| QueryError::NoResponse)?;
+    reply.map(|reply| reply.into_inner().applied).map_err(|error| {
+        link.log_refusal(&error);
+        match error.code() {
+            // `NotFound` is no refusal, because all nodes receive it for a while when they exchange their addresses.
+            Code::Unauthenticated | Code::PermissionDenied => QueryError::Refused,
+            _ => QueryError::NoResponse,
+        }
+    })
 }

@@ -81,6 +81,8 @@ pub(crate) struct Node {
     pub(crate) member_events: Arc<member_watch::MemberEvents>,
     /// Whether another voter had applied more entries when this node last checked, because it received none.
     pub(crate) is_overtaken: AtomicBool,
+    /// Whether a majority of the voters refused this node when it last checked, because it received no entries.
+    pub(crate) is_refused: AtomicBool,
     /// Set once this node's log is known to have diverged from that of a majority.
     pub(crate) diverged: watch::Sender<Option<Divergence>>,
     /// A larger set of voters that a peer has reported, which suggests that this node runs on an outdated

@@ -464,3 +464,28 @@ fn a_voter_that_has_missed_one_registration_is_not_ready_beside_a_newer_learner(
     await_behind(&cluster, outdated);
     assert_eq!(get(cluster.admin(learner), "/readyz").unwrap().status, 200);
 }
+
+#[test]
+fn a_node_is_unready_only_while_a_majority_refuses_it() {
+    let mut cluster = TestCluster::start(NODES);
+    cluster.stop(2);
+    let secret = cluster.file(2).with_file_name("other-secret");
+    std::fs::write(&secret, "a-secret-that-the-other-nodes-lack").unwrap();
+    let settings = std::fs::read_to_string(cluster.file(2)).unwrap();
+    let with_secret = format!("peer:    {{ secret_file: \"{}\", ", secret.display());
+    std::fs::write(cluster.file(2), settings.replace("peer:    { ", &with_secret)).unwrap();
+    cluster.start_node(2);
+    let await_report = |cluster: &TestCluster, node: usize, status: u16, text: &str| {
+        eventually(CATCH_UP_TIMEOUT, text, || match get(cluster.admin(node), "/readyz?verbose") {
+            Ok(response) if response.status == status && response.text().contains(text) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    await_report(&cluster, 2, 503, "a majority of the voters refuses this node");
+
+    // The two remaining nodes refuse each other, but neither of them can commit a change.
+    cluster.kill(1);
+    for node in [0, 2] {
+        await_report(&cluster, node, 200, "[-] quorum");
+    }
+}

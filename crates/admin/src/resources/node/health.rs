@@ -34,7 +34,7 @@ struct ReadinessConditions {
     is_draining: bool,
     is_removed: bool,
     /// Set to an explanation if this node is excluded from the cluster because its data directory is a copy
-    /// of another member's, or because it has formed a cluster of its own after losing its data.
+    /// of another member's, because it has formed a cluster of its own after losing its data, or because the majority refuses it.
     exclusion: Option<String>,
     /// Whether this node was started from an outdated copy of its data directory, made before other members
     /// joined the cluster.
@@ -168,7 +168,11 @@ impl ReadinessConditions {
         Self {
             is_draining: context.proxy.is_draining() || context.drain.has_begun(),
             is_removed: context.cluster.is_removed(),
-            exclusion: context.cluster.copied().or_else(|| context.cluster.stray_cluster_problem()),
+            exclusion: context
+                .cluster
+                .copied()
+                .or_else(|| context.cluster.stray_cluster_problem())
+                .or_else(|| context.cluster.majority_refusal()),
             is_outdated: context.cluster.is_outdated(),
             catch_up_reason: context.catch_up.reason_to_wait(),
             has_cluster_state: context.published.has_cluster_state(*context.caught_up.borrow()),
