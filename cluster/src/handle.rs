@@ -140,6 +140,7 @@ impl Cluster {
             // If the data directory is unwritable, the node has opened a temporary copy. Stop serving peer calls
             // then, because votes and entries that are stored in the copy would be lost.
             let copy = if absence.is_some() { node_identity.close() } else { None };
+            let absence = watch::Sender::new(absence);
 
             let (stop, stopping) = watch::channel(false);
             let mut server = Tasks::new();
@@ -150,6 +151,7 @@ impl Cluster {
                     config.tls,
                     node_identity.clone(),
                     is_current.subscribe(),
+                    absence.subscribe(),
                     stopping.clone(),
                 );
                 server.spawn(async move {
@@ -182,11 +184,7 @@ impl Cluster {
                 }
             };
             let id = node.id;
-            let published = Arc::new(CurrentNode {
-                node: watch::Sender::new(node),
-                absence: watch::Sender::new(absence),
-                is_current,
-            });
+            let published = Arc::new(CurrentNode { node: watch::Sender::new(node), absence, is_current });
             let part = participation::supervise_raft(
                 settings,
                 node_identity.clone(),

@@ -73,6 +73,8 @@ pub(crate) struct PeerService {
     node_identity: Arc<NodeIdentity>,
     /// Whether this node serves a state. A new node serves none until it has caught up.
     is_current: watch::Receiver<bool>,
+    /// The reason why this node has left the consensus, if it has.
+    absence: watch::Receiver<Option<String>>,
     /// Whether peers authenticate with TLS client certificates.
     has_tls: bool,
     appends: Arc<Semaphore>,
@@ -89,6 +91,7 @@ pub(crate) async fn serve(
     tls: Option<Arc<PeerTls>>,
     node_identity: Arc<NodeIdentity>,
     is_current: watch::Receiver<bool>,
+    absence: watch::Receiver<Option<String>>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), String> {
     let (ready, mut accepted) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
@@ -99,6 +102,7 @@ pub(crate) async fn serve(
     let service = PeerService {
         node_identity,
         is_current,
+        absence,
         has_tls: tls.is_some(),
         appends: Arc::new(Semaphore::new(CONCURRENT_APPENDS_MAX)),
         empty_appends: Arc::new(Semaphore::new(CONCURRENT_EMPTY_APPENDS_MAX)),
@@ -185,6 +189,12 @@ impl PeerService {
             node.group.links.record_call_without_handshake();
         }
         Ok(node)
+    }
+
+    /// Returns the error for a status call if this node has left the consensus, so that the caller can distinguish it from a node that is down.
+    fn absence_error<T>(&self, request: &Request<T>) -> Option<Status> {
+        let reason = self.absence.borrow().clone()?;
+        self.check_recipient(request).is_ok().then(|| Status::failed_precondition(reason))
     }
 
     /// Checks that the call names this node's cluster UUID, node id and data directory id.
@@ -526,7 +536,9 @@ impl Peer for PeerService {
     }
 
     async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusReply>, Status> {
-        let node = self.check_addressed_to_this_node(&request)?;
+        let node = self
+            .check_addressed_to_this_node(&request)
+            .map_err(|error| self.absence_error(&request).unwrap_or(error))?;
         Ok(Response::new(node.status_reply(request.into_inner())))
     }
 

@@ -25,7 +25,7 @@ const EVENTS_MAX: usize = 100;
 /// Nodes that lose their leader together can differ by this many entries, which does not make one of them outdated.
 const HARMLESS_LAG_ENTRIES: u64 = 3;
 
-/// A member has become unreachable, or has returned.
+/// A member has become unreachable, has left the consensus, or has returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberEvent {
@@ -35,6 +35,8 @@ pub struct MemberEvent {
     pub name: String,
     /// Whether the member has returned.
     pub is_reachable: bool,
+    /// Whether the member still runs, but has left the consensus, usually because its disk is full or fails.
+    pub has_left_consensus: bool,
 }
 
 pub(crate) type MemberEvents = Mutex<VecDeque<MemberEvent>>;
@@ -45,6 +47,8 @@ enum QueryError {
     NoResponse,
     /// The member does not accept this node's credentials, or belongs to another cluster.
     Refused,
+    /// The member runs, but has left the consensus for this reason.
+    Absent(String),
 }
 
 /// Follows the leader's list of unresponsive members, or queries the voters while this node receives no entries. Learners log
@@ -70,7 +74,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         if !membership.is_voter(node.id) {
             continue;
         }
-        let listed = if is_stalled {
+        let listed: BTreeSet<NodeId> = if is_stalled {
             applied.iter().filter(|(_, index)| index.is_err()).map(|(id, _)| *id).collect()
         } else if let Ok(listed) = timeout(QUERY_TIMEOUT, query_unresponsive_members(&node.group)).await {
             listed
@@ -79,16 +83,27 @@ pub(crate) async fn run(node: Arc<Node>) {
         };
         unreachable.retain(|id| membership.nodes.contains_key(id));
         // A new leader's list begins empty, so only a response shows that a member has returned.
-        let probed = query_applied_indexes(&node, unreachable.difference(&listed).copied().collect()).await;
+        // A newly listed member is queried too, because it may only have left the consensus.
+        let changed: Vec<NodeId> =
+            listed.symmetric_difference(&unreachable).copied().filter(|id| *id != node.id).collect();
+        let probed = query_applied_indexes(&node, changed).await;
         for (id, record) in membership.nodes.iter().filter(|(id, _)| **id != node.id) {
             let (name, peer, voter) = (&record.name, &record.peer, membership.is_voter(*id));
-            let is_reachable = probed.get(id).is_some_and(Result::is_ok);
+            let is_reachable = !listed.contains(id) && probed.get(id).is_some_and(Result::is_ok);
+            let absence = match probed.get(id) {
+                Some(Err(QueryError::Absent(reason))) => Some(reason),
+                _ => None,
+            };
             if is_reachable {
                 unreachable.remove(id);
                 tracing::info!(%name, %peer, voter, "a cluster member is reachable again");
             } else if listed.contains(id) && unreachable.insert(*id) {
-                let whom = if is_stalled { "this node" } else { "the leader" };
-                tracing::warn!(%name, %peer, voter, "a cluster member is unreachable: it does not respond to {whom}; check its process, network and disk");
+                if let Some(reason) = absence {
+                    tracing::warn!(%name, %peer, voter, %reason, "a cluster member has left the consensus, usually because its disk is full or fails");
+                } else {
+                    let whom = if is_stalled { "this node" } else { "the leader" };
+                    tracing::warn!(%name, %peer, voter, "a cluster member is unreachable: it does not respond to {whom}; check its process, network and disk");
+                }
             } else {
                 continue;
             }
@@ -96,7 +111,12 @@ pub(crate) async fn run(node: Arc<Node>) {
             if events.len() == EVENTS_MAX {
                 events.pop_front();
             }
-            events.push_back(MemberEvent { at: platform::wall_clock(), name: name.clone(), is_reachable });
+            events.push_back(MemberEvent {
+                at: platform::wall_clock(),
+                name: name.clone(),
+                is_reachable,
+                has_left_consensus: absence.is_some(),
+            });
         }
     }
 }
@@ -119,6 +139,7 @@ async fn query_applied_index(node: &Node, member: NodeId) -> Result<u64, QueryEr
         match error.code() {
             // `NotFound` is no refusal, because all nodes receive it for a while when they exchange their addresses.
             Code::Unauthenticated | Code::PermissionDenied => QueryError::Refused,
+            Code::FailedPrecondition => QueryError::Absent(error.message().to_owned()),
             _ => QueryError::NoResponse,
         }
     })

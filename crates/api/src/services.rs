@@ -178,7 +178,7 @@ responses! {
         /// The time at which this node applied the change.
         #[schemars(extend("format" = "date-time"))]
         pub at: String,
-        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision", "down", "up", "unreachable", "reachable"]))]
+        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision", "down", "up", "unreachable", "stopped", "reachable"]))]
         pub event: String,
         /// The version of the document, if the event is `config`.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -190,7 +190,7 @@ responses! {
         /// The endpoint, if the event is `down` or `up`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub endpoint: Option<EndpointChange>,
-        /// The name of the other node, if the event is `unreachable` or `reachable`.
+        /// The name of the other node, if the event is `unreachable`, `stopped` or `reachable`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub node: Option<String>,
     }

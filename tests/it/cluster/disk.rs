@@ -242,3 +242,16 @@ fn corrupt_largest_file(folder: &std::path::Path) {
     }
     std::fs::write(&largest.1, bytes).unwrap();
 }
+
+#[test]
+fn other_nodes_report_a_node_with_a_full_disk_as_stopped() {
+    let cluster = TestCluster::start(3);
+    let leader = cluster.leader();
+    cluster.fill_disk((leader + 1) % 3, true);
+    cluster.await_log(leader, &["a cluster member has left the consensus"], 1);
+    eventually(DETECTION_TIMEOUT, "the event is listed", || {
+        let events = get(cluster.admin(leader), "/v1/events").unwrap().json();
+        let is_listed = events.as_array().unwrap().iter().any(|event| event["event"] == "stopped");
+        if is_listed { Ok(()) } else { Err(events.to_string()) }
+    });
+}

@@ -7,7 +7,7 @@ import { decisionDetails, verdictState } from './rollouts.js';
 import { table } from './table.js';
 import { time } from './text.js';
 
-const LEVELS = { registered: 'good', deregistered: 'warn', expired: 'bad', down: 'bad', up: 'good', unreachable: 'bad', reachable: 'good' };
+const LEVELS = { registered: 'good', deregistered: 'warn', expired: 'bad', down: 'bad', up: 'good', unreachable: 'bad', stopped: 'bad', reachable: 'good' };
 
 const load = async () => ({ events: await get('/v1/events') });
 

@@ -123,7 +123,12 @@ fn describe_member_event(change: MemberEvent) -> api::PastEvent {
     let since_epoch = change.at.duration_since(UNIX_EPOCH).unwrap_or_default();
     api::PastEvent {
         at: rfc3339(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)),
-        event: if change.is_reachable { "reachable" } else { "unreachable" }.into(),
+        event: match (change.is_reachable, change.has_left_consensus) {
+            (true, _) => "reachable",
+            (false, true) => "stopped",
+            (false, false) => "unreachable",
+        }
+        .into(),
         node: Some(change.name),
         ..api::PastEvent::default()
     }
