@@ -53,6 +53,7 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
             .map_err(|problems| expansion.locate(problems))?;
     warnings.extend(php_source::find_exposed_sources(&document));
     warnings.extend(tls_bypasses::find_routes_without_client_certificates(&document));
+    warnings.extend(tls_bypasses::find_partly_protected_host_lists(&document));
     warnings.extend(tls_bypasses::find_protections_of_unused_hosts(&document));
     warnings.extend(tls_bypasses::find_trusted_certificate_header(&document));
     warnings.extend(forged_identities::find_services_with_forgeable_headers(&document));

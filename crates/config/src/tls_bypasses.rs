@@ -1,9 +1,12 @@
 //! Warns about documents in which clients miss the TLS listener that is meant for them.
 
+use std::collections::HashMap;
+
 use crate::{
     document::{
         Action, ClientAuth, Document, HostPattern, Listener, Match, PolicyKind, Respond, Route, ServerName,
     },
+    generated_name::written_name,
     problem::Problem,
 };
 
@@ -19,9 +22,7 @@ pub(crate) fn find_routes_without_client_certificates(document: &Document) -> Ve
     };
     let requiring: Vec<_> = listeners.iter().filter(|(_, listener)| requires_any(listener)).collect();
     let warning = |(position, route): (usize, &Route)| {
-        if !route.listeners.is_empty()
-            || matches!(route.action, Action::Redirect(_) | Action::Respond(Respond { status: 400.., .. }))
-        {
+        if !route.listeners.is_empty() || serves_no_content(route) {
             return None;
         }
         // A route for many hosts is open for a protected host among them, unless that host has a route of its own for all requests.
@@ -52,6 +53,46 @@ pub(crate) fn find_routes_without_client_certificates(document: &Document) -> Ve
         Some(Problem { path: format!("routes[{position}]"), ..Problem::general(problem, Some(suggestion)) })
     };
     document.routes.iter().enumerate().filter_map(warning).collect()
+}
+
+/// Finds the routes with a list of hosts of which a listener requires a client certificate for only some. Clients without a
+/// certificate reach such a route under its other hosts.
+pub(crate) fn find_partly_protected_host_lists(document: &Document) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    for (name, listener) in
+        document.listeners.iter().filter(|(_, own)| own.is_http() && !own.server_names.is_empty())
+    {
+        // The document has a copy of the route for each listed host.
+        let routes = document
+            .routes
+            .iter()
+            .enumerate()
+            .filter(|(_, route)| route.is_on(name) && !serves_no_content(route));
+        let (protected, open): (Vec<_>, Vec<_>) =
+            routes.partition(|(_, route)| requires_certificate(listener, &route.matches.host));
+        let protected_hosts: HashMap<&str, &HostPattern> = protected
+            .into_iter()
+            .map(|(_, route)| (written_name(&route.name), &route.matches.host))
+            .collect();
+        for (position, route) in open {
+            let route_name = written_name(&route.name);
+            let Some(protected_host) = protected_hosts.get(route_name) else { continue };
+            let problem = format!(
+                "the listener `{name}` requires a client certificate for `{protected_host}`, but serves route `{route_name}` without one on `{}`",
+                route.matches.host
+            );
+            let suggestion = "set `client_auth` for all hosts of the route, or write a separate route for the public hosts";
+            warnings.push(Problem {
+                path: format!("routes[{position}]"),
+                ..Problem::general(problem, Some(suggestion.into()))
+            });
+        }
+    }
+    warnings
+}
+
+fn serves_no_content(route: &Route) -> bool {
+    matches!(route.action, Action::Redirect(_) | Action::Respond(Respond { status: 400.., .. }))
 }
 
 /// Finds an `https_only` policy that redirects to port 443 although HTTPS has another port. Other ports are often mapped to 80 and
@@ -199,6 +240,28 @@ routes: [{{ name: admin, service: '127.0.0.1:9000', {route} }}]"
                 expected,
                 "{secure} {route}"
             );
+        }
+    }
+
+    #[test]
+    fn a_list_of_hosts_that_differ_in_client_authentication_causes_a_warning() {
+        let secure = format!(
+            "address: '0.0.0.0:443', tls: {{ certificates: [own] }}, server_names: {{ '*.corp.test': {{ {CLIENT_AUTH} }} }}"
+        );
+        for (hosts, expected) in [
+            ("a.corp.test, www.test", 1),
+            ("www.test, a.corp.test", 1),
+            ("a.corp.test, b.corp.test", 0),
+            ("www.test, shop.test", 0),
+        ] {
+            let route = format!("match: {{ host: [{hosts}] }}, listeners: [secure]");
+            let count = count_warnings(
+                "0.0.0.0:80",
+                &secure,
+                &route,
+                "serves route `admin` without one on `www.test`",
+            );
+            assert_eq!(count, expected, "{hosts}");
         }
     }
 
