@@ -33,7 +33,7 @@ pub(crate) struct Partition {
     /// The URL before [`normalize_escapes`], if that differs. A service may redirect from one spelling to another.
     pub(crate) spelling: Option<Box<str>>,
     /// The queries that the client sent and that the service receives, if either differs from that of the key's URL. An API
-    /// key or a rewrite can cause this. On a route with `ext_proc`, the digest also covers the path that the service receives.
+    /// key or a rewrite can cause this. On a route with `ext_proc`, and after an internal redirect, the digest also covers the path that the service receives.
     pub(crate) queries: Option<Digest>,
 }
 

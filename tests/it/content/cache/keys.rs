@@ -2,8 +2,8 @@
 
 use gogate_proxy::Purge;
 
-use super::{CachedSite, FRESH, ScriptedService, cache_document, send};
-use crate::harness::upstream::yaml;
+use super::{CachedSite, FRESH, LOGIN, PASSWORD, ScriptedService, cache_document, send};
+use crate::harness::upstream::{Gateway, yaml};
 
 #[test]
 fn ignored_parameters_reach_the_service_but_do_not_separate_responses() {
@@ -159,4 +159,26 @@ fn reordering_the_hosts_of_a_route_keeps_its_responses() {
     site.prime("/", "", FRESH);
     publish("other.test, shop.test");
     assert_eq!(site.get("/", "").text(), "old");
+}
+
+#[test]
+fn a_followed_redirect_is_cached_for_each_target_unless_only_its_first_route_authenticates() {
+    let service = ScriptedService::start();
+    let gateway = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ endpoints: ['{}'] }} }}
+policies: {{ pages: {{ cache: {{}} }}, login: {{ {LOGIN} }} }}
+routes:
+  - {{ name: old, match: {{ path: /old }}, redirect: {{ to: /new }}, follow_redirect: true }}
+  - {{ name: beta, match: {{ path: /old, headers: {{ X-Beta: 'on' }} }}, redirect: {{ to: /beta }}, follow_redirect: true }}
+  - {{ name: staff, match: {{ path: /staff }}, redirect: {{ to: /new }}, follow_redirect: true, policies: [login] }}
+  - {{ name: app, service: app, policies: [pages] }}",
+        service.address
+    )));
+    let site = CachedSite { gateway, service };
+    site.prime("/old", "", FRESH);
+    assert_eq!(site.get("/old", "").text(), "old");
+    assert_eq!(site.get("/old", "X-Beta: on").text(), "new");
+    site.prime("/staff", PASSWORD, "Cache-Control: public, max-age=3600");
+    assert_eq!(site.get("/staff", PASSWORD).text(), "new");
 }

@@ -110,6 +110,10 @@ pub(in crate::exchange) async fn run<'a>(
     let (mut accel, mut buffered_body) = (None::<AccelRedirect>, None::<BufferedBody>);
     for _ in 0..=REDIRECTS_MAX {
         protection.enter(&request);
+        if !protection.allows_cache() {
+            // A request without these headers bypasses the cache.
+            request.presented_headers = None;
+        }
         let (route, identity, earlier_policies) =
             (request.route, client.identity.get(), context.policies.take());
         login::prepare_request_headers(&mut request, client, view, parts, context)?;
@@ -156,8 +160,6 @@ pub(in crate::exchange) async fn run<'a>(
             body.as_ref(),
             context,
         )?;
-        // This bypasses the cache, whose key is the client's URL. That URL can lead to another target for each user.
-        request.presented_headers = None;
     }
     Err(TOO_MANY_REDIRECTS)
 }

@@ -99,6 +99,16 @@ impl<'a> ResourceProtection<'a> {
         self.passed.len() > 1
     }
 
+    /// Returns whether the current route may use its cache. That requires that a client could have requested the current target
+    /// directly: each earlier route has only followed its own redirect, and has no protection that the current route lacks.
+    pub(in crate::exchange) fn allows_cache(&self) -> bool {
+        self.passed.split_last().is_some_and(|((_, current), earlier)| {
+            earlier.iter().all(|(route, protections)| {
+                route.matches.follows_own_redirect() && protections.iter().all(|name| current.contains(name))
+            })
+        })
+    }
+
     /// Selects the route for the `Location` of the current route's own redirect. Internal routes are out of reach, because the client
     /// can influence that path.
     pub(in crate::exchange) fn follow(&self, response: &HeaderMap) -> Result<(), ProxyError> {

@@ -26,7 +26,10 @@ pub(super) fn cache_key(exchange: &Exchange<'_>, policy: &CachePolicy, upstream:
     let spelling = normalize_escapes(&mut url);
     let queries = [&parts.uri, &request.uri].map(|target| policy.query.significant_query(target.query()));
     let has_other_query = queries.iter().any(|query| *query != public_query);
-    let other_path = policy.has_variable_path.then(|| request.uri.path());
+    // One URL can be redirected to several targets, because routes also match headers and cookies.
+    let redirect = exchange.protection.filter(|protection| protection.was_redirected());
+    let redirect_path = redirect.map(|protection| protection.target.path());
+    let other_path = (policy.has_variable_path || redirect.is_some()).then(|| request.uri.path());
     let has_certificate = client.peer.tls.as_ref().is_some_and(|tls| tls.certificate.is_some());
     CacheKey {
         url,
@@ -38,8 +41,9 @@ pub(super) fn cache_key(exchange: &Exchange<'_>, policy: &CachePolicy, upstream:
             is_proxied: is_proxied(exchange),
             has_origin: parts.headers.contains_key(header::ORIGIN),
             spelling,
-            queries: (has_other_query || other_path.is_some())
-                .then(|| Digest::of(queries.iter().map(|query| query.as_deref()).chain([other_path]))),
+            queries: (has_other_query || other_path.is_some()).then(|| {
+                Digest::of(queries.iter().map(|query| query.as_deref()).chain([other_path, redirect_path]))
+            }),
         },
         credentials: Credentials::of_request(
             &parts.headers,
