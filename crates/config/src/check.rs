@@ -63,6 +63,7 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
     warnings.extend(model_policies::find_default_timeouts(&document));
     warnings.extend(ineffective::find_limits_without_claims(&document));
     warnings.extend(ineffective::find_late_cache_controls(&document));
+    warnings.extend(ineffective::find_ttls_with_fixed_credentials(&document));
     let mut warnings = expansion.locate(warnings);
     warnings.extend(served_credentials::find_served_credentials(&document, || files(text)));
     Ok((document, warnings))

@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 
-use http::header;
+use http::{HeaderName, header};
 
 use crate::{
+    credential_names::is_credential_header,
     document::{BudgetKey, Document, PolicyKind},
     given::child,
     problem::Problem,
@@ -70,6 +71,29 @@ pub(crate) fn find_late_cache_controls(document: &Document) -> impl Iterator<Ite
     })
 }
 
+/// Finds the routes on which `request_headers` adds a credential, so that `cache.ttl` does not apply to any request. The cache cannot
+/// ignore that credential, because the service may trust it and then select the user by any other header.
+pub(crate) fn find_ttls_with_fixed_credentials(document: &Document) -> impl Iterator<Item = Problem> {
+    document.routes.iter().enumerate().filter_map(|(index, route)| {
+        let listeners = document.listeners.iter().filter(|(name, own)| own.is_http() && route.is_on(name));
+        let names: Vec<_> = listeners.flat_map(|(_, listener)| route.policies_with(&listener.policies)).collect();
+        let of_shares = route.share_policies().filter_map(|name| document.policies.get(name));
+        let policies = names.iter().filter_map(|name| document.policies.get(*name)).chain(of_shares);
+        let kinds: Vec<&PolicyKind> = policies.flat_map(|policy| &policy.kinds).collect();
+        let has_ttl = kinds.iter().any(|kind| matches!(kind, PolicyKind::Cache(cache) if cache.ttl.is_some_and(|ttl| !ttl.is_zero())));
+        let name = kinds.into_iter().find_map(added_credential).filter(|_| has_ttl)?;
+        let problem = format!("`request_headers` adds the credential `{name}`, so `cache.ttl` alone caches no response");
+        let remedy = "if all clients may share the responses, let the service send `Cache-Control: s-maxage=SECONDS`, and remove `ttl`";
+        Some(Problem { path: format!("routes[{index}].policies"), ..Problem::general(problem, Some(remedy.into())) })
+    })
+}
+
+fn added_credential(kind: &PolicyKind) -> Option<&HeaderName> {
+    let PolicyKind::RequestHeaders(edit) = kind else { return None };
+    let mut names = edit.set.iter().chain(&edit.add).map(|(name, _)| name);
+    names.find(|name| **name == header::COOKIE || is_credential_header(name))
+}
+
 /// Finds the routes whose rate limit has a claim as its key, although no policy of the route provides claims.
 pub(crate) fn find_limits_without_claims(document: &Document) -> impl Iterator<Item = Problem> {
     let is_claim = |key: &BudgetKey| matches!(key, BudgetKey::Claim(_));
@@ -102,6 +126,25 @@ fn forbids_storing(kind: &PolicyKind) -> bool {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_ttl_causes_a_warning_if_the_route_sets_a_credential() {
+        for (cache, header, expected) in [
+            ("ttl: 1m", "X-Api-Key", 1),
+            ("ttl: 1m", "Cookie", 1),
+            ("ttl: 1m", "X-Region", 0),
+            ("", "X-Api-Key", 0),
+        ] {
+            let text = format!(
+                "listeners: {{ web: {{ address: '0.0.0.0:80' }} }}
+policies: {{ pages: {{ cache: {{ {cache} }}, request_headers: {{ set: {{ {header}: fixed }} }} }} }}
+routes: [{{ name: api, service: '127.0.0.1:9000', policies: [pages] }}]"
+            );
+            let (_, warnings) = crate::check::document_and_warnings(&text).unwrap();
+            let count = warnings.iter().filter(|own| own.problem.contains("`cache.ttl` alone")).count();
+            assert_eq!(count, expected, "{cache} {header}");
+        }
+    }
+
     #[test]
     fn a_limit_by_claim_causes_a_warning_unless_a_policy_provides_claims() {
         for (policies, expected) in [("fair", 1), ("login, fair", 0), ("login", 0)] {

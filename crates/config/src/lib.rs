@@ -45,6 +45,7 @@ mod access_layout;
 mod address;
 mod collect;
 mod compare;
+mod credential_names;
 mod diff;
 mod field;
 mod forged_identities;
@@ -82,6 +83,7 @@ use table::Table;
 
 pub use address::{UNIX_SOCKET_PREFIX, masked_network, parse_ip_network, reach};
 pub use compare::diff_documents;
+pub use credential_names::is_credential_header;
 pub use diff::diff;
 pub use document::backends::with_shared_backends;
 pub use field::{check_name, format_duration, parse_duration, parse_size};

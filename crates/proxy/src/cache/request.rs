@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use gogate_config::is_credential_header;
 use gogate_http::head::{cookie, headers::without_port};
 use http::HeaderMap;
 
-use super::{credential_headers::is_credential_header, digest::Digest, directives::CacheControl};
+use super::{digest::Digest, directives::CacheControl};
 
 /// Identifies the stored responses that a request may receive, apart from `Vary`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -5,13 +5,10 @@
 
 use std::{borrow::Cow, cell::RefCell, sync::Arc};
 
+use gogate_config::is_credential_header;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::{
-    credential_headers::{AuthenticationHeaders, is_credential_header},
-    digest::Digest,
-    directives::list_items,
-};
+use super::{credential_headers::AuthenticationHeaders, digest::Digest, directives::list_items};
 
 /// A response that varies by more headers is not stored.
 const VARY_HEADERS_MAX: usize = 32;
