@@ -281,6 +281,13 @@ impl Cluster {
         node.owners.request_admission(&node.group, budget, requests).await
     }
 
+    /// Returns tokens that [`Self::ask_owner`] has granted. The owner's [`Self::count_with`] callback receives them.
+    #[doc(hidden)]
+    pub async fn refund_to_owner(&self, budget: &str, tokens: u32) {
+        let node = self.node();
+        node.owners.refund(&node.group, budget, tokens).await;
+    }
+
     /// Sets the callback that checks requests against the cluster-wide rate limits whose counters this node
     /// holds. It returns how many requests are allowed, or `None` if it cannot decide. It is called from
     /// several threads and must return quickly.

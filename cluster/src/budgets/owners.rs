@@ -106,9 +106,7 @@ impl RateLimitOwners {
         requests: u32,
     ) -> BoxFuture<'a, Option<u32>> {
         Box::pin(async move {
-            let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-                (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-            });
+            let key = key_of_small_budget(budget);
             let membership = group.core.state_watcher().membership();
             for _ in 0..OWNER_ATTEMPTS_MAX {
                 let owner = self
@@ -134,6 +132,18 @@ impl RateLimitOwners {
             }
             None
         })
+    }
+
+    /// Returns refunded tokens to the owner of the small rate limit `budget`. They are sent as a usage report, which earlier
+    /// releases ignore for such a limit. A failed call is not repeated, so that no token is returned twice.
+    pub(crate) async fn refund(&self, group: &RaftGroup<State>, budget: &str, tokens: u32) {
+        let key = key_of_small_budget(budget);
+        let members = self.responsive_members(&group.core.state_watcher().membership());
+        if members.into_iter().max_by_key(|id| rendezvous_score(*id, key)) != Some(group.id()) {
+            self.report_usage(group, budget, vec![(key, tokens)]).await;
+        } else if let Some(count) = self.count.get() {
+            count(budget, &[(key, tokens)]);
+        }
     }
 
     fn extend_timeout(&self, group: &RaftGroup<State>, owner: NodeId, timeout: Duration) -> Duration {
@@ -221,6 +231,13 @@ impl RateLimitOwners {
             join_all(reports).await.concat()
         })
     }
+}
+
+/// Returns the key that selects the owner of a small rate limit, which is the FNV-1a hash of its name.
+fn key_of_small_budget(budget: &str) -> u64 {
+    budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    })
 }
 
 /// Times an empty usage report. Returns `None` if the owner does not respond.

@@ -317,3 +317,43 @@ routes: [{ name: hello, respond: { status: 200 }, policies: [all, again, each] }
         [200, 200, 429, 429, 429, 200, 200, 429]
     );
 }
+
+#[test]
+fn a_small_budget_gets_and_causes_refunds_on_every_node() {
+    let cluster = TestCluster::start(3);
+    cluster.apply(
+        0,
+        "listeners: { web: { address: '127.0.0.1:8080' } }
+budgets:
+  all: { rate: 6, per: 1h }
+  each: { rate: 1, per: 1h, scope: node, key: 'header:X-User' }
+  local: { rate: 2, per: 1h, scope: node }
+  one: { rate: 1, per: 1h }
+policies:
+  all: { rate_limit: { budget: all } }
+  each: { rate_limit: { budget: each } }
+  local: { rate_limit: { budget: local } }
+  one: { rate_limit: { budget: one } }
+routes:
+  - { name: users, respond: { status: 200 }, policies: [all, each] }
+  - { name: both, match: { path: /both }, respond: { status: 200 }, policies: [local, one] }
+  - { name: local, match: { path: /local }, respond: { status: 200 }, policies: [local] }",
+    );
+    let status = |node: usize, path: &str, user: &str| {
+        call(cluster.web(node), "GET", path, &[("X-User", user)], "").unwrap().status
+    };
+    for node in 0..3 {
+        assert_eq!(["a"; 5].map(|user| status(node, "/", user)), [200, 429, 429, 429, 429]);
+    }
+    // The other nodes return their refunds to the owner in the background.
+    for user in ["b", "c", "d"] {
+        eventually(SETTLE_TIMEOUT, "the rest of the budget is usable", || match status(0, "/", user) {
+            200 => Ok(()),
+            other => Err(other.to_string()),
+        });
+    }
+    assert_eq!(status(0, "/", "e"), 429);
+
+    let paths = ["/both", "/both", "/both", "/local", "/local"];
+    assert_eq!(paths.map(|path| status(0, path, "a")), [200, 429, 429, 200, 429]);
+}

@@ -29,18 +29,30 @@ const REPORT_AGE: Duration = Duration::from_millis(250);
 pub const OWNER_QUEUE: usize = 4096;
 
 /// Sends this node's request counts for per-client rate limits to the nodes that sum them, and applies the
-/// totals that they return. Pauses while `in_use` is false, and returns when that channel closes.
+/// totals that they return. Also returns the refunded tokens of small limits to their owners.
+/// Pauses while `in_use` is false, and returns when that channel closes.
 pub async fn share_keys(cluster: Cluster, proxy: Arc<Proxy>, mut in_use: watch::Receiver<bool>) {
     let counting = proxy.clone();
     cluster.count_with(move |name, spent| {
         let table = counting.table();
         let Some(budget) = table.cluster_budgets().get(name) else { return Vec::new() };
+        // The owner of a small limit counts the admitted requests itself, so a report contains refunds.
+        if budget.budget().is_small() {
+            spent.iter().for_each(|(_, tokens)| budget.accept_refunds(*tokens));
+            return Vec::new();
+        }
         let now = Instant::now();
         spent.iter().map(|(key, requests)| budget.count_earlier(*key, *requests, REPORT_AGE, now)).collect()
     });
     while in_use.wait_for(|in_use| *in_use).await.is_ok() {
         tokio::time::sleep(KEY_USAGE_REPORT_INTERVAL).await;
         let budgets = proxy.table().cluster_budgets().clone();
+        for budget in budgets.all() {
+            let tokens = budget.take_refunds();
+            if tokens > 0 {
+                cluster.refund_to_owner(&budget.name, tokens).await;
+            }
+        }
         for budget in budgets.by_key() {
             let spent = budget.take_recent();
             if spent.is_empty() {

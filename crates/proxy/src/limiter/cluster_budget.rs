@@ -109,6 +109,19 @@ impl ClusterBudget {
         Some(u32::try_from(admitted).unwrap_or(requests))
     }
 
+    /// Drains the refunded tokens of a small rate limit, which the caller must return to the limit's owner.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_refunds(&self) -> u32 {
+        u32::try_from(self.limiter.refunded.swap(0, Ordering::AcqRel)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns refunded tokens to the bucket of a small rate limit that this node enforces for the whole cluster.
+    #[doc(hidden)]
+    pub fn accept_refunds(&self, tokens: u32) {
+        self.limiter.return_tokens(tokens);
+    }
+
     /// Returns the peak demand on a concurrency limit since the last call, and its current usage. Both are
     /// fractions of the limit, where 2^24 is 100 %. Returns `None` for a rate limit.
     #[must_use]

@@ -68,6 +68,8 @@ pub(crate) struct Limiter {
     nodes: AtomicU32,
     /// The bucket from which `on_partition: share` admits requests while the owner of a small limit is unreachable.
     spent_without_owner: AtomicU64,
+    /// The number of refunded tokens of a small limit. This node uses them first, until the control plane returns them to the owner.
+    refunded: AtomicU64,
     /// The number of admitted requests. It stays 0 for a node-local rate limit.
     admitted: AtomicU64,
     refused: AtomicU64,
@@ -205,6 +207,7 @@ impl Limiter {
             owner: OnceLock::new(),
             nodes: AtomicU32::new(UNKNOWN_NODE_COUNT),
             spent_without_owner: AtomicU64::new(CREDIT_COUNTER_START),
+            refunded: AtomicU64::new(0),
             admitted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         }
@@ -243,13 +246,20 @@ impl Limiter {
         decision
     }
 
-    /// Returns the token of a request that a later limit has refused. Only a limiter with a single local bucket does so.
+    /// Returns the token of a request that a later limit has refused. Only a limiter with a single bucket does so.
     #[cold]
     pub(crate) fn refund(&self) {
-        if let LimiterUsage::One(spent) = &self.spent
-            && !self.budget.is_small()
-        {
-            update_atomically(spent, |spent| (Some(spent.saturating_sub(self.interval_ns)), ()));
+        if self.budget.is_small() {
+            self.refunded.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.return_tokens(1);
+        }
+    }
+
+    fn return_tokens(&self, tokens: u32) {
+        if let LimiterUsage::One(spent) = &self.spent {
+            let credit = self.interval_ns.saturating_mul(u64::from(tokens));
+            update_atomically(spent, |spent| (Some(spent.saturating_sub(credit)), ()));
         }
     }
 
@@ -286,6 +296,10 @@ impl Limiter {
     /// Requests admission from the node that enforces this rate limit for the whole cluster. If that node
     /// does not reply, the `on_partition` setting decides.
     pub(crate) async fn request_admission_from_owner(&self) -> Decision {
+        if update_atomically(&self.refunded, |tokens| (tokens.checked_sub(1), tokens > 0)) {
+            self.admitted.fetch_add(1, Ordering::Relaxed);
+            return Decision::ALLOWED;
+        }
         let (reply, replied) = oneshot::channel();
         let asked = self.owner.get().is_some_and(|(name, owner)| {
             owner.try_send(OwnerQuestion { budget: Arc::clone(name), reply }).is_ok()

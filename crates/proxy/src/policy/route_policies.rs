@@ -326,11 +326,14 @@ impl RoutePolicies {
             }
             if enforced && !decision.allowed {
                 response_policies.state.decisions.push((index, decision));
-                return Err(ProxyError::RateLimited(
+                let error = ProxyError::RateLimited(
                     Arc::clone(&limit.name),
                     rate_limit::seconds_until_reset(&decision),
-                ));
+                );
+                response_policies.refund_shared_limits(&error);
+                return Err(error);
             }
+            response_policies.state.remote_limits_passed = index + 1;
         }
         Ok(())
     }
@@ -399,6 +402,12 @@ impl ResponsePolicies {
         }
         let charged = self.state.decisions.iter().filter(|(_, decision)| decision.allowed);
         charged.for_each(|(index, _)| self.policies.rate_limits[*index].limiter.refund());
+        for limit in self.policies.rate_limits.iter().take(self.state.remote_limits_passed) {
+            let budget = limit.limiter.budget();
+            if budget.is_small() && budget.enforce && !self.state.was_charged(&limit.limiter) {
+                limit.limiter.refund();
+            }
+        }
     }
 
     /// Replaces a built-in HTML error page if the route has its own page for the status.

@@ -90,6 +90,8 @@ pub(super) struct PolicyState {
     pub(super) request_id: Option<HeaderValue>,
     /// The rate limit decisions to report to the client, each with the index of its limit on the route.
     pub(super) decisions: Vec<(usize, Decision)>,
+    /// The number of the route's rate limits, from the first, among which every small limit has admitted the request.
+    pub(super) remote_limits_passed: usize,
     pub(super) in_flight: Vec<InFlightPermit>,
     pub(super) plan: Option<PlanDecisions>,
     pub(super) earlier_charges: Option<Box<EarlierCharges>>,
