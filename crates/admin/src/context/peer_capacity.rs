@@ -1,6 +1,7 @@
 //! Keeps a node from accepting more replicated state than a peer with a lower memory limit can hold.
 //!
-//! The peers are queried in the background while the state grows, so that no write waits for them.
+//! The peers are queried in the background while the state grows. A write waits for a query only if the writes since the last query
+//! may have filled a peer.
 
 use std::time::Duration;
 
@@ -23,8 +24,9 @@ const PAUSE_PER_MEMBER: Duration = Duration::from_millis(200);
 const LOW_CAPACITY_BYTES: usize = 64 << 20;
 /// A peer that is short of memory responds slowly, so its last report counts for this long. A dead peer must not block writes for ever.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(30);
-/// While a peer applies a change, the change is also in the received message, in the log and in the decoded command.
-const TEMPORARY_COPIES: usize = 2;
+/// A change needs this multiple of its size until the next report, because it is also in the received message, in the log and in the
+/// next snapshot.
+const PEAK_FACTOR: usize = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Capacity {
@@ -43,7 +45,7 @@ struct Report {
 struct Estimate {
     /// The report of the peer that has the least free memory, less the bytes that were reserved since.
     fullest: Option<Report>,
-    /// The bytes that were reserved during the current round of queries, which the replies may not include.
+    /// The bytes that were reserved since the last round of queries began, which the replies may not include.
     unreported_bytes: usize,
 }
 
@@ -52,15 +54,34 @@ struct Estimate {
 pub(crate) struct PeerCapacity {
     estimate: Mutex<Estimate>,
     has_grown: Notify,
+    /// Is held during a round of queries, so that concurrent writes share one round.
+    querying: tokio::sync::Mutex<()>,
 }
 
 impl PeerCapacity {
     /// Takes `bytes` from the capacity of the fullest peer, or returns why they do not fit.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<(), String> {
+    pub(crate) async fn reserve(&self, cluster: &Cluster, bytes: usize) -> Result<(), String> {
         self.has_grown.notify_one();
+        let is_estimated = || self.estimate.lock().unreported_bytes > 0;
+        let result = self.try_reserve(bytes);
+        if result.is_ok() || !is_estimated() && self.querying.try_lock().is_ok() {
+            return result;
+        }
+        let _querying = self.querying.lock().await;
+        if self.try_reserve(bytes).is_ok() {
+            return Ok(());
+        }
+        if is_estimated() {
+            self.query(cluster).await;
+        }
+        self.try_reserve(bytes)
+    }
+
+    fn try_reserve(&self, bytes: usize) -> Result<(), String> {
+        let bytes = bytes * PEAK_FACTOR;
         let mut estimate = self.estimate.lock();
         if let Some(Report { peer, capacity, .. }) = &mut estimate.fullest {
-            if capacity.free_bytes < bytes * (1 + TEMPORARY_COPIES) {
+            if capacity.free_bytes < bytes {
                 return Err(format!(
                     "not enough memory: the cluster's state fills the {} MiB of node `{peer}`; raise that node's memory limit, or remove \
                      instances, consumers, secrets or sites; nothing was changed",
@@ -90,16 +111,25 @@ impl PeerCapacity {
         fullest.as_ref().is_some_and(|report| report.capacity.free_bytes < LOW_CAPACITY_BYTES)
     }
 
+    /// Queries all members. Returns their number, and whether the capacity is low.
+    async fn query(&self, cluster: &Cluster) -> (usize, bool) {
+        self.estimate.lock().unreported_bytes = 0;
+        let replies = cluster.call_live_members(TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
+        let members = replies.len();
+        let is_low =
+            self.update(replies.into_iter().map(|(member, reply)| {
+                (member.name, reply.and_then(|json| serde_json::from_slice(&json).ok()))
+            }));
+        (members, is_low)
+    }
+
     /// Follows the capacity of the peers. Never returns.
     pub(crate) async fn run(&self, cluster: &Cluster) {
         loop {
-            self.estimate.lock().unreported_bytes = 0;
-            let replies = cluster.call_live_members(TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
-            let pause = PAUSE_PER_MEMBER * replies.len().max(1) as u32;
-            let is_low = self.update(replies.into_iter().map(|(member, reply)| {
-                (member.name, reply.and_then(|json| serde_json::from_slice(&json).ok()))
-            }));
-            sleep(pause).await;
+            let querying = self.querying.lock().await;
+            let (members, is_low) = self.query(cluster).await;
+            drop(querying);
+            sleep(PAUSE_PER_MEMBER * members.max(1) as u32).await;
             if !is_low {
                 self.has_grown.notified().await;
             }
@@ -126,17 +156,17 @@ mod tests {
         let peers = PeerCapacity::default();
         peers.update(reply(Some(0)));
         peers.update(reply(None));
-        assert!(peers.reserve(1).is_err());
+        assert!(peers.try_reserve(1).is_err());
         tokio::time::advance(REPORT_AGE_MAX).await;
         peers.update(reply(None));
-        assert!(peers.reserve(1).is_ok());
+        assert!(peers.try_reserve(1).is_ok());
     }
 
     #[test]
     fn a_change_during_a_query_is_subtracted_from_the_reply() {
         let peers = PeerCapacity::default();
-        peers.reserve(900).unwrap();
+        peers.try_reserve(900 / PEAK_FACTOR).unwrap();
         peers.update(reply(Some(1_000)));
-        assert!(peers.reserve(100).is_err() && peers.reserve(10).is_ok());
+        assert!(peers.try_reserve(100).is_err() && peers.try_reserve(10).is_ok());
     }
 }

@@ -176,7 +176,7 @@ async fn put(
     let (store, references) = (context.stored_secrets(), references_in_use(context).await?);
     let is_in_use = references.iter().any(|reference| reference.name == name);
     let replaced_bytes = store.value(name).map_or(0, |replaced| replaced.0.len());
-    check_state_growth(context, |_| value.0.len().saturating_sub(replaced_bytes))?;
+    check_state_growth(context, |_| value.0.len().saturating_sub(replaced_bytes)).await?;
     if is_in_use {
         check_value(context, name, &value).await?;
     }

@@ -228,7 +228,7 @@ async fn publish(request: Request<'_>) -> Result<Response, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
     let mut record = record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
     let manifest = read_manifest(request).await?;
-    check_state_growth(context, |_| state_memory::for_publishing(&record, manifest.files().len()))?;
+    check_state_growth(context, |_| state_memory::for_publishing(&record, manifest.files().len())).await?;
     let (files, size) = (manifest.files().len() as u64, manifest.size());
     let stored = context.sites.store.run(move |store| {
         store.reserve(&manifest.contents()).is_empty().then(|| store.write_manifest(&manifest)).transpose()

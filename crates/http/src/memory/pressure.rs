@@ -22,6 +22,8 @@ const CACHE_HALVINGS_MAX: usize = 4;
 /// Traffic may always reserve the limit divided by this number. If the replicated state fills the node, refusing the last
 /// requests would free nothing.
 const GUARANTEED_TRAFFIC_DIVISOR: usize = 64;
+/// The replicated state can grow by this much between two periodic measurements.
+const STATE_BURST_BYTES_MAX: usize = 64 << 20;
 
 /// The memory that [claims](super::Claim) hold or wait for.
 pub(super) static CLAIMED_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -133,7 +135,7 @@ pub fn refuses_growth() -> bool {
 /// Returns how much new state still leaves enough memory for traffic. Reserved memory and socket queues do not count, because the
 /// node can free them. The tables of rate limits do count, because they never shrink.
 pub fn free_bytes_without_traffic() -> usize {
-    if Relief::ReleaseFreePages.is_needed() {
+    if Relief::ReleaseFreePages.bytes_until_needed() < STATE_BURST_BYTES_MAX {
         ledger::measure();
     }
     Relief::CloseStalled.threshold_bytes().saturating_sub(

@@ -270,7 +270,7 @@ impl<'a> WriteRequest<'a> {
             }
         }
         let stores_details = self.stores_details(&details.probes.values().collect::<Vec<_>>()).await;
-        let registrar = match registration_command(context, caller, registration.clone(), previous)? {
+        let registrar = match registration_command(context, caller, registration.clone(), previous).await? {
             Command::RegisterLimited { registrar, .. } => Some(registrar),
             _ => None,
         };

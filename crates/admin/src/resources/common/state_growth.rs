@@ -6,14 +6,14 @@ use gogate_control::state_memory;
 use crate::{context::Context, error::ApiError};
 
 /// Refuses a change that does not fit into the memory of every node. `growth` returns by how many bytes the change enlarges the state.
-pub(crate) fn check_state_growth(
+pub(crate) async fn check_state_growth(
     context: &Context,
     growth: impl FnOnce(&State) -> usize,
 ) -> Result<(), ApiError> {
-    match context.cluster.read(growth) {
-        0 => Ok(()),
-        bytes => state_memory::check_growth(&context.cluster, bytes)
-            .and_then(|()| context.views.peer_capacity.reserve(bytes))
-            .map_err(ApiError::Unavailable),
+    let bytes = context.cluster.read(growth);
+    if bytes == 0 {
+        return Ok(());
     }
+    state_memory::check_growth(&context.cluster, bytes).map_err(ApiError::Unavailable)?;
+    context.views.peer_capacity.reserve(&context.cluster, bytes).await.map_err(ApiError::Unavailable)
 }

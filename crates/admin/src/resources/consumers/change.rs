@@ -86,7 +86,7 @@ pub(super) async fn commit(
     if cluster.read(State::format) < CONSUMERS_SINCE {
         require_format(call, CONSUMERS_SINCE, "consumers and bans").await?;
     }
-    check_state_growth(call.context, |state| added_bytes(state, &change))?;
+    check_state_growth(call.context, |state| added_bytes(state, &change)).await?;
     let command =
         IdempotencyKey::wrap_command(call.idempotency_key(&json_bytes(request))?, Command::Consumers(change));
     match cluster.propose(command, time_left(call.deadline)).await? {

@@ -52,7 +52,8 @@ pub(crate) async fn replace(
             .map(|member| for_record(&member.metadata, &member.tags))
             .sum::<usize>()
             .saturating_sub(before)
-    })?;
+    })
+    .await?;
     // Propose even a set that equals the stored set. An earlier call that timed out may still be in the log, and would
     // otherwise overwrite this one.
     let command = Command::ReplaceInstances { set, registrar: caller.registration_quota(true) };

@@ -95,7 +95,7 @@ pub(crate) async fn register(
     let registration = validate_registration(request, fields, once.as_ref())?;
     caller.check_may_change_service(&registration.name)?;
     let was = authorize_instance_change(context, caller, &registration.id, time_left(deadline)).await?;
-    let command = registration_command(context, caller, registration, was)?;
+    let command = registration_command(context, caller, registration, was).await?;
     match context.cluster.propose(IdempotencyKey::wrap_command(once, command), time_left(deadline)).await? {
         Outcome::Registered { instance, created, expires_in_ms } => {
             Ok(RegisteredInstance { instance, created, expires_in_ms })
@@ -111,7 +111,7 @@ pub(crate) async fn register(
 /// server there may trust requests from the gateway. Such an address is accepted only if the service allows
 /// it, if the caller renews an existing registration, or if the address was registered under an older
 /// release.
-pub(crate) fn registration_command(
+pub(crate) async fn registration_command(
     context: &Context,
     caller: &Caller,
     registration: Registration,
@@ -120,7 +120,8 @@ pub(crate) fn registration_command(
     check_state_growth(context, |state| {
         let before = state.registry().get(&registration.id).map_or(0, |own| for_instance(own));
         for_record(&registration.metadata, &registration.tags).saturating_sub(before)
-    })?;
+    })
+    .await?;
     if !caller.is_limited() {
         return Ok(Command::Register(registration));
     }
