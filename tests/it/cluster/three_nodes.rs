@@ -468,6 +468,8 @@ fn a_voter_that_has_missed_one_registration_is_not_ready_beside_a_newer_learner(
 #[test]
 fn a_node_is_unready_only_while_a_majority_refuses_it() {
     let mut cluster = TestCluster::start(NODES);
+    cluster.apply(0, "services: { api: {} }");
+    cluster.instances(2).unwrap();
     cluster.stop(2);
     let secret = cluster.file(2).with_file_name("other-secret");
     std::fs::write(&secret, "a-secret-that-the-other-nodes-lack").unwrap();

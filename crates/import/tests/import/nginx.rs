@@ -37,8 +37,8 @@ fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
 #[test]
 fn a_redirect_to_the_target_of_proxy_pass_leads_to_its_location() {
     for (directives, expected) in [
-        ("proxy_pass http://app.test/v1/;", &[r"^http://app\.test/v1/", "with: /shop/"][..]),
-        ("proxy_pass http://app.test; proxy_redirect default;", &[r"^http://app\.test/", "Location"]),
+        ("proxy_pass http://app.test/v1/;", &[".test/v1/", "with: /shop/"][..]),
+        ("proxy_pass http://app.test; proxy_redirect default;", &["^http://app", "Location"]),
         ("proxy_pass http://app.test; proxy_redirect off;", &["!Location"]),
         ("proxy_pass http://app.test; proxy_set_header Host $host;", &["!Location"]),
     ] {

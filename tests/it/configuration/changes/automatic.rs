@@ -452,7 +452,16 @@ fn a_busy_part_starves_neither_a_revert_nor_a_watched_file() {
             cluster.await_log(0, &["gateway file activated"], 2);
         });
         for status in [200, 201].into_iter().cycle().take_while(|_| !checks.is_finished()) {
-            put(&cluster, "/parts/blog", &page("blog", status));
+            // A fast machine reaches `admin.change_rate`.
+            let reply = crate::harness::call(
+                cluster.admin(0),
+                "PUT",
+                "/v1/config/parts/blog?timeout=60s",
+                &[],
+                &page("blog", status),
+            )
+            .unwrap();
+            assert!(matches!(reply.status, 200 | 429), "{}", reply.text());
         }
     });
 }
