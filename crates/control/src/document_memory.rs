@@ -13,6 +13,11 @@ const BYTES_PER_KEY: usize = 1_300;
 const BYTES_PER_LIST_ITEM: usize = 300;
 /// The additional memory for a compiled regular expression of ordinary size.
 const BYTES_PER_REGEX: usize = 8 << 10;
+/// The memory for each repetition that a regex for a host, a header or a query parameter allows, as in `{1,63}`. It includes the
+/// cache for matching.
+const BYTES_PER_REPETITION: usize = 600;
+/// The size limits of such a regex allow no more repetitions than this.
+const REPETITIONS_MAX: usize = 2_000;
 /// The regexes that rewrite paths and headers match Unicode, in which the class `\w` is very large.
 const BYTES_PER_UNICODE_CLASS: usize = 450 << 10;
 /// The additional memory of a service with `consistent_hash` and about ten endpoints.
@@ -21,6 +26,8 @@ const BYTES_PER_HASH_RING: usize = 32 << 10;
 const TEXT_COPIES: usize = 6;
 /// No ordinary document needs more memory than this for each byte of its text.
 const BYTES_PER_TEXT_BYTE_MAX: usize = 150;
+/// A document that consists of large regexes needs up to this many times the memory of an ordinary document.
+const REGEX_DOCUMENT_FACTOR: usize = 10;
 /// Parsing alone needs the memory for compiling divided by this number.
 const PARSING_DIVISOR: usize = 3;
 /// A running document must leave the memory for compiling it divided by this number, which is enough for parsing it.
@@ -33,6 +40,10 @@ const PROGRAM_BYTES: usize = 12 << 20;
 /// Returns the memory for parsing, validating and compiling `text`.
 #[must_use]
 pub fn for_compiling(text: &str) -> usize {
+    for_entries(text) + for_value_regexes(text)
+}
+
+fn for_entries(text: &str) -> usize {
     text.lines().map(for_line).sum::<usize>()
         + for_regexes(text)
         + text.matches("consistent_hash").count() * BYTES_PER_HASH_RING
@@ -42,7 +53,7 @@ pub fn for_compiling(text: &str) -> usize {
 /// Returns the memory for only parsing `text`.
 #[must_use]
 pub fn for_parsing(text: &str) -> usize {
-    for_compiling(text) / PARSING_DIVISOR
+    for_entries(text) / PARSING_DIVISOR
 }
 
 /// Checks that this node could start with `text`, and could read it while it runs. Small changes need little memory, but a restart
@@ -56,7 +67,10 @@ pub(crate) fn check_fits_as_a_whole(text: &SharedText) -> Result<(), String> {
             || (compiling <= available && headroom <= free_bytes_without_traffic())
     };
     // The length decides on most nodes, so that a small change does not scan a large document.
-    if text.len() <= available / BYTES_PER_TEXT_BYTE_MAX || fits(for_compiling(&text.render())) {
+    let ordinary_bytes = text.len() * BYTES_PER_TEXT_BYTE_MAX;
+    let is_short = ordinary_bytes * REGEX_DOCUMENT_FACTOR <= available
+        || (ordinary_bytes <= available && free_bytes_without_traffic() >= memory_max() / 2);
+    if is_short || fits(for_compiling(&text.render())) {
         return Ok(());
     }
     Err(format!(
@@ -98,6 +112,37 @@ fn for_regexes(text: &str) -> usize {
     keys.map(estimate).sum()
 }
 
+/// Returns the memory of the regexes in `host_regex`, `headers_regex` and `query_regex`, each of which is compiled separately.
+fn for_value_regexes(text: &str) -> usize {
+    let mut seen = HashSet::new();
+    let estimate = |(start, key): (usize, &str)| {
+        let is_for_values = ["host", "headers", "query"].iter().any(|name| text[..start].ends_with(name));
+        let value =
+            text[start + key.len()..].trim_start_matches('"').strip_prefix(':').filter(|_| is_for_values);
+        let value = value.map(leading_value).filter(|value| seen.insert(*value))?;
+        let upper_bound = |before: &str| before.rsplit([',', '{']).next()?.parse::<usize>().ok();
+        let repetitions = value.split('}').filter_map(upper_bound).fold(0, usize::saturating_add);
+        Some(BYTES_PER_REGEX + repetitions.min(REPETITIONS_MAX) * BYTES_PER_REPETITION)
+    };
+    text.match_indices("_regex").filter_map(estimate).sum()
+}
+
+/// Returns the mapping in braces with which `text` begins, or else its first line up to the next key.
+fn leading_value(text: &str) -> &str {
+    const BYTES_MAX: usize = 4 << 10;
+    let (text, mut depth) = (text.trim_start(), 0);
+    let end = text.char_indices().find(|&(index, c)| {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        let is_complete = if text.starts_with('{') {
+            depth == 0
+        } else {
+            depth < 0 || c == '\n' || (depth == 0 && c == ',')
+        };
+        is_complete || index >= BYTES_MAX
+    });
+    end.map_or(text, |(index, _)| &text[..index])
+}
+
 /// Counts the keys and list items outside of quotes and comments. The parser cannot do that, because it needs the memory in question.
 fn for_line(line: &str) -> usize {
     let (mut total, mut quote, mut previous, mut has_key) = (0, None, b' ', false);
@@ -130,6 +175,17 @@ mod tests {
     fn unicode_classes_count_once_for_each_distinct_rewriting_regex() {
         let text = r"[{ regex: '(\w+)/(\w+)' }, { regex: '(\w+)/(\w+)' }, { path_regex: /\w }]";
         assert_eq!(for_regexes(text), 2 * BYTES_PER_REGEX + 2 * BYTES_PER_UNICODE_CLASS);
+    }
+
+    #[test]
+    fn each_distinct_regex_for_a_header_counts_with_its_repetitions() {
+        let text = r#"- {"match":{"headers_regex":{"a":"x{1,63}y{2}"},"path":"/1"}}
+- {"match":{"headers_regex":{"a":"x{1,63}y{2}"},"path":"/2"}}
+- match:
+    query_regex:
+      b: z{5}
+    path_regex: /z{100}"#;
+        assert_eq!(for_value_regexes(text), 2 * BYTES_PER_REGEX + 70 * BYTES_PER_REPETITION);
     }
 
     #[test]
