@@ -63,6 +63,7 @@ pub mod path_regex;
 mod php_source;
 mod redact;
 mod reference_syntax;
+mod regex_order;
 mod release_links;
 pub mod saved_text;
 mod secret_file;
@@ -83,6 +84,7 @@ use table::Table;
 
 pub use address::{UNIX_SOCKET_PREFIX, masked_network, parse_ip_network, reach};
 pub use compare::diff_documents;
+#[doc(hidden)]
 pub use credential_names::is_credential_header;
 pub use diff::diff;
 pub use document::backends::with_shared_backends;
@@ -98,6 +100,8 @@ pub use redact::{
     redact,
     stand_ins::{STAND_IN_PREFIX, unrestorable_marks, with_stand_ins},
 };
+#[doc(hidden)]
+pub use regex_order::RegexOrder;
 pub use sha256::{sha256, sha256_hex};
 pub use strict_json::StrictJson;
 pub use token_removal::remove_token;

@@ -16,6 +16,9 @@ const ROUTES: &str = r"routes:
 - { name: staff, match: { host: b.test, path_prefix: /users/1/staff/all }, respond: { body: staff } }
 - { name: first, match: { host: b.test, path: /users/1 }, respond: { body: first } }
 - { name: user, match: { host: b.test, path_regex: '/users/[0-9].*', path_rank: 10 }, respond: { body: user } }
+- { name: canary, match: { host: c.test, path_regex: '/.*', path_rank: 1, headers: { x-device: phone } }, respond: { body: canary } }
+- { name: admin, match: { host: c.test, path_regex: '/admin/.*', path_rank: 1 }, respond: { body: admin } }
+- { name: public, match: { host: c.test, path_regex: '/.*', path_rank: 1 }, respond: { body: public } }
 - { name: wider, match: { path_regex: '/users.*', path_rank: 20000 }, respond: { body: wider } }
 - { name: status, match: { path: /status, priority: 2 }, respond: { body: status } }
 ";
@@ -47,6 +50,8 @@ fn requests_are_routed_and_explained_by_all_conditions() {
         ("b.test", "/users/1/staff/all", none, "staff"),
         ("b.test", "/users2", none, "wider"),
         ("b.test", "/other", none, "rest"),
+        ("c.test", "/admin/a", none, "admin"),
+        ("c.test", "/a", none, "public"),
     ] {
         let response = call(cluster.web(0), "GET", target, &[("Host", host), header], "").unwrap();
         assert_eq!(response.text(), expected, "{host}{target} {header:?}");
@@ -61,6 +66,19 @@ fn requests_are_routed_and_explained_by_all_conditions() {
         let explained = get(cluster.admin(0), &format!("/v1/explain?url=http://{url}")).unwrap().text();
         assert!(explained.contains(reason), "{explained}");
     }
+}
+
+#[test]
+fn an_expression_on_another_listener_hides_no_route() {
+    let text = "listeners: { a: { address: '127.0.0.1:1' }, b: { address: '127.0.0.1:2' } }\nroutes:
+- { name: other, listeners: [a], match: { path_regex: '/.*' }, respond: {} }
+- { name: admin, listeners: [b], match: { path_regex: '/admin/.*' }, respond: {} }
+- { name: public, listeners: [b], match: { path_regex: '/.*' }, respond: {} }";
+    assert!(check::document(text).is_ok());
+    assert!(
+        check::document(&text.replace("other, listeners: [a], match: {", "other, match: { methods: [GET],"))
+            .is_err()
+    );
 }
 
 #[test]

@@ -10,7 +10,10 @@ use super::{
     files::serves_files,
     protection::{Protection, refusal_of},
 };
-use crate::document::{Document, HostPattern, Match, PathPattern, Route};
+use crate::{
+    RegexOrder,
+    document::{Document, HostPattern, Match, PathPattern, Route},
+};
 
 /// The router gives a request to the matching route with the highest rank. A property test compares both orders.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +79,7 @@ impl RankedRoute<'_> {
 }
 
 impl Rank {
-    /// `first_use` is the position of the first route with the same path, which orders regular expressions.
+    /// `first_use` is the position at which a regular expression is tried.
     fn new(matches: &Match, position: usize, first_use: usize) -> Self {
         let host = match &matches.host {
             HostPattern::Any => (0, 0),
@@ -103,16 +106,14 @@ impl Rank {
 impl<'a> RouteTable<'a> {
     pub(super) fn new(document: &'a Document, listener: &str) -> Self {
         let (mut routes, mut protections) = (Vec::new(), Vec::new());
-        let (mut first_uses, mut distinct) = (HashMap::new(), HashMap::new());
+        let (mut regex_orders, mut distinct) = (HashMap::new(), HashMap::new());
         let inherited = &document.listeners[listener].policies;
         for (position, route) in document.routes.iter().filter(|route| route.is_on(listener)).enumerate() {
             let (matches, refusal) = (&route.matches, refusal_of(route));
-            let first_use = match &matches.path {
-                PathPattern::Regex(text) => {
-                    *first_uses.entry((matches.hosts(), matches.priority > 0, text)).or_insert(position)
-                }
-                _ => position,
-            };
+            let order = regex_orders
+                .entry((matches.hosts(), matches.priority > 0))
+                .or_insert_with(RegexOrder::default);
+            let first_use = order.push(matches, position);
             let protection =
                 *distinct.entry((&route.policies, &route.without, refusal)).or_insert_with(|| {
                     protections.push(Protection::new(document, route.policies_with(inherited), refusal));

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    super::{field::Field, path_regex, problem::on_line, value_regex::ValueRegex},
+    super::{field::Field, path_regex, problem::on_line, regex_order::moves_up_to, value_regex::ValueRegex},
     route_match::{Hosts, Match, PathPattern, Wanted},
 };
 
@@ -77,7 +77,7 @@ pub(super) fn report_unreachable_routes(routes: &[Route<'_>], listeners: usize) 
             *other != place
                 && covers_listeners(before, route, listeners)
                 && covers_conditions(before.matches, route.matches)
-                && route_takes_precedence((*other, before), (place, route), &by_path)
+                && route_takes_precedence([*other, place], routes, &by_path, listeners)
         };
         if let Some(other) = others.find(hides) {
             let (name, line) = (routes[other].name, line(other));
@@ -147,10 +147,12 @@ fn covers_conditions(one: &Match, other: &Match) -> bool {
 /// Returns whether the router tries route `one` before route `other`. The path of `one` must be among the
 /// patterns that [`covering_path_patterns`] returns for the path of `other`.
 fn route_takes_precedence(
-    (place, one): (usize, &Route<'_>),
-    (other_place, other): (usize, &Route<'_>),
+    [place, other_place]: [usize; 2],
+    routes: &[Route<'_>],
     by_path: &RouteIndexesByHostAndPath<'_>,
+    listeners: usize,
 ) -> bool {
+    let (one, other) = (&routes[place], &routes[other_place]);
     let [own_rank, other_rank] =
         [one, other].map(|route| (route.matches.priority, route.matches.effective_path_rank()));
     if own_rank != other_rank {
@@ -160,10 +162,17 @@ fn route_takes_precedence(
         let rank = |route: &Route<'_>| Reverse(route.matches.specificity());
         return (rank(one), place) < (rank(other), other_place);
     }
-    // The router tries path regexes in document order, so find the first route that uses the same regex.
-    let first = |route: &Route<'_>| by_path[&(route.matches.hosts(), &route.matches.path)].first().copied();
+    // The router tries a repeated regex together with an earlier route that has the same regex on the same listener.
+    let first = |route: &Route<'_>, counts: &dyn Fn(&Route<'_>) -> bool| {
+        let mut same_regex = by_path[&(route.matches.hosts(), &route.matches.path)].iter().copied();
+        same_regex.find(|own| {
+            counts(&routes[*own]) && moves_up_to(route.matches, routes[*own].matches.specificity())
+        })
+    };
     match (&one.matches.path, &other.matches.path) {
-        (PathPattern::Regex(_), PathPattern::Regex(_)) => first(one) < first(other),
+        (PathPattern::Regex(_), PathPattern::Regex(_)) => {
+            first(one, &|earlier| covers_listeners(earlier, other, listeners)) < first(other, &|_| true)
+        }
         _ => true,
     }
 }

@@ -151,7 +151,7 @@ struct Conditions {
     specificity: [usize; 5],
     /// The number by which all matching routes are compared, or 0 if the first match wins. It is the route's priority, or follows
     /// from the rank of its path.
-    precedence: u32,
+    precedence: u64,
     filters: Option<Box<Filters>>,
 }
 
@@ -197,7 +197,7 @@ struct RouteSearch<'a> {
     /// values.
     is_by_name: bool,
     /// The precedence and index of the best matching route so far, among the routes that are compared.
-    highest: Option<(u32, usize)>,
+    highest: Option<(u64, usize)>,
 }
 
 /// Maximum number of routes on one path that are scanned linearly. Longer lists get a hash index.
@@ -484,7 +484,7 @@ impl Filters {
 impl Conditions {
     /// Compiles the conditions, if there are any. Validation has already rejected invalid methods and header
     /// names.
-    fn compile(matches: &Match, precedence: u32) -> Result<Option<Box<Conditions>>, BuildError> {
+    fn compile(matches: &Match, precedence: u64) -> Result<Option<Box<Conditions>>, BuildError> {
         if !matches.has_conditions() && precedence == 0 {
             return Ok(None);
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use gogate_config::{
+    RegexOrder,
     document::{HostPattern, Match, PathPattern},
     path_regex::BuildError,
 };
@@ -30,7 +31,8 @@ fn index_paths<'a>(
 ) -> Result<Option<Arc<PathIndex>>, BuildError> {
     let has_path_ranks = routes.clone().any(|(_, matches)| matches.path_rank > 0);
     let mut index: Option<PathIndex> = None;
-    for (route, matches) in routes {
+    let mut regex_order = RegexOrder::default();
+    for (position, (route, matches)) in routes.enumerate() {
         let paths = index.get_or_insert_with(|| PathIndex { has_path_ranks, ..PathIndex::default() });
         let candidates = match &matches.path {
             PathPattern::Any => &mut paths.rest,
@@ -38,13 +40,27 @@ fn index_paths<'a>(
             PathPattern::Prefix(prefix) => paths.tree.prefix_candidates(prefix),
             PathPattern::Regex(text) => paths.expressions.get_or_insert_default().regex_candidates(text),
         };
-        let precedence = if has_path_ranks { matches.effective_path_rank() + 1 } else { matches.priority };
+        let precedence = if has_path_ranks {
+            ranked_precedence(matches, regex_order.push(matches, position))
+        } else {
+            matches.priority.into()
+        };
         candidates
             .list
             .push(CandidateRoute { route: *route, conditions: Conditions::compile(matches, precedence)? });
     }
     index.as_mut().map_or(Ok(()), PathIndex::finish_building)?;
     Ok(index.map(Arc::new))
+}
+
+/// Orders the routes of a host by the rank of their paths, and equally ranked regular expressions by their `position`.
+fn ranked_precedence(matches: &Match, position: usize) -> u64 {
+    let among_equals = match matches.path {
+        PathPattern::Exact(_) | PathPattern::Prefix(_) => u32::MAX,
+        PathPattern::Regex(_) => (u32::MAX - 1).saturating_sub(u32::try_from(position).unwrap_or(u32::MAX)),
+        PathPattern::Any => 0,
+    };
+    (u64::from(matches.effective_path_rank()) + 1) << u32::BITS | u64::from(among_equals)
 }
 
 fn set_paths(hosts: &mut NameMap<Arc<PathIndex>>, host: &str, paths: Option<&Arc<PathIndex>>) {

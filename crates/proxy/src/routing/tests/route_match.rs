@@ -470,7 +470,10 @@ fn naive_path_rank(
         PathPattern::Any => Some((0, 0, first)),
         PathPattern::Regex(text) => {
             let written = routes.iter().position(|other| {
-                other.matches.hosts() == route.matches.hosts() && other.matches.path == route.matches.path
+                other.matches.hosts() == route.matches.hosts()
+                    && other.matches.path == route.matches.path
+                    && (route.matches.path_rank == 0
+                        || other.matches.specificity() <= route.matches.specificity())
             });
             let whole = &ANCHORED_REGEXES.iter().find(|(known, _)| known == text).unwrap().1;
             whole.is_match(&test_request.path).then_some((1, 0, Reverse(written.unwrap())))
