@@ -7,6 +7,8 @@ mod attachment;
 mod backend_tls;
 mod backends;
 mod classes;
+mod denials;
+mod exclusions;
 mod external_auth;
 mod filters;
 mod hostnames;
@@ -29,7 +31,7 @@ pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owne
 use std::{collections::BTreeMap, hash::Hash, sync::Arc};
 
 use self::{
-    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver,
+    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver, denials::Denial,
     instance::GatewayInstance, route_report::RouteReport, shared_hosts::SharedHosts,
 };
 use crate::{
@@ -55,7 +57,7 @@ pub(crate) fn translate<'a>(
         .map(|gateway| GatewayInstance::new(builder, &mut allocator, gateway))
         .collect();
 
-    // All routes are attached before any is translated, because an expression or a denial depends on the other routes of its host.
+    // All routes are attached before any is translated, because an expression depends on the other routes of its host.
     let parents = attachment::ParentIndex::new(&gateways);
     let routes = oldest_first(snapshot.routes.values().flat_map(BTreeMap::values));
     let attachments: Vec<_> =
@@ -77,19 +79,17 @@ pub(crate) fn translate<'a>(
     let neighbours = shared_hosts.inputs();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
+    let mut denials = Vec::new();
     feedback.statuses.reserve(routes.len() + gateways.len());
     for (route, attachments) in routes.into_iter().zip(attachments) {
         let inputs = (
             route.revision,
-            neighbours.get(&route.revision).filter(|_| {
-                matches::has_expression(&route.spec)
-                    || attachments.iter().any(|own| !own.denied_listeners.is_empty())
-            }),
+            neighbours.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
             attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
         );
         let parents = builder.add_unit(inputs, |builder| {
             builder.set_owner(route);
-            let policy_uses = tls_policies.uses;
+            let effects = (tls_policies.uses, denials.len());
             let translate = |attachment: &Attachment<'a>| {
                 translate_for_parent(
                     builder,
@@ -98,15 +98,17 @@ pub(crate) fn translate<'a>(
                     &mut gateways[attachment.gateway],
                     attachment,
                     &shared_hosts,
+                    &mut denials,
                 )
             };
             let parents: Arc<[_]> = attachments.iter().map(translate).collect();
             // The other kinds of routes change their Gateway's port.
-            (parents, is_http(route) && tls_policies.uses == policy_uses)
+            (parents, is_http(route) && (tls_policies.uses, denials.len()) == effects)
         });
         feedback.set_status(route, StatusDetails::Route { parents });
     }
 
+    denials::apply(builder, &denials);
     tls_policies.report(feedback);
     builder.clear_owner();
     for gateway in gateways {
@@ -125,13 +127,13 @@ fn record_hosts<'a>(
     attachment: &Attachment<'a>,
     gateway: &GatewayInstance<'a>,
 ) {
-    for listener in attachment.affected_listeners().map(|index| &gateway.listeners[index]) {
+    for listener in attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]) {
         let port = gateway.ports.get(&listener.port());
         let Some(port) = port.filter(|port| port.has_expressions && listener.failure().is_none()) else {
             continue;
         };
         for host in port.route_hosts(listener, &route.spec.hostnames) {
-            shared_hosts.add(port.node_port, host, route, attachment.listeners.is_ok());
+            shared_hosts.add(port.node_port, host, route);
         }
     }
 }
@@ -155,6 +157,7 @@ fn translate_for_parent<'a>(
     GatewayInstance { object, listeners, ports, client_certificate, .. }: &mut GatewayInstance<'a>,
     attachment: &Attachment<'a>,
     shared_hosts: &SharedHosts<'a>,
+    denials: &mut Vec<Denial<'a>>,
 ) -> ParentStatus {
     let report = RouteReport::default();
     let mut resolver =
@@ -169,7 +172,7 @@ fn translate_for_parent<'a>(
             resolver.report.lost_host = port.lost_host(listener, route, listeners);
         }
         if is_http(route) {
-            http::add_routes(&mut resolver, listener, port, shared_hosts);
+            http::add_routes(&mut resolver, listener, port, shared_hosts, denials);
         } else {
             streams::add_destinations(&mut resolver, listener, port);
         }
@@ -178,7 +181,7 @@ fn translate_for_parent<'a>(
         if let Some(port) =
             ports.get(&listener.port()).filter(|_| is_http(route) && listener.failure().is_none())
         {
-            http::deny_oversized(&mut resolver, listener, port, shared_hosts);
+            http::deny_oversized(route, listener, port, denials);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

@@ -8,6 +8,13 @@ pub(super) fn covers(outer: &str, inner: &str) -> bool {
         || outer.strip_prefix('*').is_some_and(|suffix| inner.ends_with(suffix))
 }
 
+/// Returns `host` and every wider name that covers it, each wildcard without its asterisk.
+pub(super) fn covering_names(host: &str) -> impl Iterator<Item = &str> {
+    let name = host.trim_start_matches('*');
+    let wildcards = name.match_indices('.').filter(|(start, _)| *start > 0).map(|(start, _)| &name[start..]);
+    [name].into_iter().chain(wildcards).chain((!name.is_empty()).then_some(""))
+}
+
 /// Returns the names that match both a listener and a route.
 pub(super) fn intersect<'a>(listener: &'a str, route: &'a [String]) -> Vec<&'a str> {
     if route.is_empty() {

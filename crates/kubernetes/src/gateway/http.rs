@@ -4,6 +4,7 @@ use gogate_config::spec::{MatchSpec, RouteSpec};
 
 use super::{
     backends::BackendResolver,
+    denials::Denial,
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
     listeners::ResolvedListener,
     matches::{covering_match, translate_match, widen},
@@ -11,7 +12,7 @@ use super::{
     precedence::PathRank,
     references::gogate_annotations,
     rules::translate_rule,
-    shared_hosts::{Collision, Purpose, Remainder, SharedHost, SharedHosts},
+    shared_hosts::{Collision, SharedHosts},
 };
 use crate::{
     part::{names::entry_name, values::fixed_response},
@@ -26,6 +27,7 @@ pub(super) fn add_routes<'a>(
     listener: &ResolvedListener<'a>,
     port: &Port<'a>,
     shared_hosts: &SharedHosts<'a>,
+    denials: &mut Vec<Denial<'a>>,
 ) {
     let route = resolver.route;
     let hosts = port.route_hosts(listener, &route.spec.hostnames);
@@ -43,17 +45,25 @@ pub(super) fn add_routes<'a>(
             format!("{}/{}", route.id.name, rule.name.clone().unwrap_or_else(|| rule_index.to_string()));
         let matches = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
         for (match_index, source) in matches.iter().enumerate() {
+            let (conditions, rank) = match translate_match(source) {
+                Ok(translated) => translated,
+                Err(problem) => {
+                    resolver.report.reject_rule(rule_index, problem);
+                    continue;
+                }
+            };
             for host in &hosts {
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
-                let placement = Placement { port, host, shared_hosts, label: &label, name };
-                let Err(Collision { mut problem, exposed }) = placement.serve(resolver, source, &action)
+                let placement = Placement { port, host, label: &label, name };
+                let Err(Collision { mut problem, exposes_requests }) =
+                    placement.serve(resolver, shared_hosts, (&conditions, rank), &action)
                 else {
                     continue;
                 };
-                if has_shared_policies(route, rule) && placement.deny(resolver, source, exposed) {
-                    problem +=
-                        "; because the rule has policies, the requests that it might match receive 500";
+                if exposes_requests && has_shared_policies(route, rule) {
+                    denials.push(placement.deny(route, widen(conditions.clone()), rank));
+                    problem += "; because the rule has policies, this namespace's routes respond with 500 to the requests that it might match";
                 }
                 resolver.report.reject_rule(rule_index, problem);
             }
@@ -63,21 +73,16 @@ pub(super) fn add_routes<'a>(
 
 /// Denies the paths of the protected rules of a route that is too large to be served.
 pub(super) fn deny_oversized<'a>(
-    resolver: &mut BackendResolver<'a, '_>,
+    route: &'a Object<Route>,
     listener: &ResolvedListener<'a>,
     port: &Port<'a>,
-    shared_hosts: &SharedHosts<'a>,
+    denials: &mut Vec<Denial<'a>>,
 ) {
-    let route = resolver.route;
     let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
     let Some(conditions) = covering_match(protected) else { return };
     for host in port.route_hosts(listener, &route.spec.hostnames) {
         let (label, name) = ("oversized", entry_name("oversized", &(&route.id, &port.listener_name, host)));
-        Placement { port, host, shared_hosts, label, name }.deny_match(
-            resolver,
-            &conditions,
-            PathRank::RegexCopy,
-        );
+        denials.push(Placement { port, host, label, name }.deny(route, conditions.clone(), PathRank::Exact));
     }
 }
 
@@ -92,7 +97,6 @@ fn mark_optional_kinds(resolver: &mut BackendResolver<'_, '_>, listener: &Resolv
 struct Placement<'s, 'a> {
     port: &'s Port<'a>,
     host: &'a str,
-    shared_hosts: &'s SharedHosts<'a>,
     label: &'s str,
     name: String,
 }
@@ -101,119 +105,40 @@ impl<'a> Placement<'_, 'a> {
     fn serve(
         &self,
         resolver: &mut BackendResolver<'a, '_>,
-        source: &Match,
+        shared_hosts: &SharedHosts<'a>,
+        (conditions, rank): (&MatchSpec, PathRank),
         action: &RouteSpec,
     ) -> Result<(), Collision> {
-        let (conditions, rank) =
-            translate_match(source).map_err(|problem| Collision { problem, exposed: Vec::new() })?;
-        let levels = if matches!(rank, PathRank::Regex) { self.levels() } else { Vec::new() };
-        let Remainder { general, contested } = match levels.first() {
-            Some(shared) => shared.yield_to_others(resolver.route, &conditions, rank, Purpose::Serve)?,
-            None => Remainder { general: Some(conditions), contested: Vec::new() },
+        let shared =
+            shared_hosts.get(self.port.node_port, self.host).filter(|_| matches!(rank, PathRank::Regex));
+        let matches = match shared {
+            Some(shared) => shared.rank_expression(resolver.route, conditions)?,
+            None => vec![(conditions.clone(), rank)],
         };
-        let general = general.map(|conditions| self.place(action.clone(), conditions, rank));
-        let copies = contested
-            .into_iter()
-            .map(|conditions| self.place_copy(action.clone(), conditions, PathRank::RegexCopy));
         // A refused route must not keep the others out, because each leaves a denial in its place.
         let mut result = Ok(());
-        for route in general.into_iter().chain(copies) {
-            result = result.and(resolver.builder.add_route(route).map(drop));
-        }
-        result.map_err(|problem| Collision { problem, exposed: Vec::new() })
-    }
-
-    /// Responds with 500 to the requests that a match would have protected. Returns whether there are any.
-    fn deny(
-        &self,
-        resolver: &mut BackendResolver<'a, '_>,
-        source: &Match,
-        exposed: Vec<(MatchSpec, usize)>,
-    ) -> bool {
-        match translate_match(source) {
-            Ok((conditions, rank)) if resolver.builder.has_invalid_match(self.host, &conditions) => {
-                let (conditions, rank) = widen(conditions, rank);
-                self.deny_match(resolver, &conditions, rank)
-            }
-            _ => {
-                let denials = exposed
-                    .into_iter()
-                    .map(|(conditions, length)| (conditions, PathRank::Prefix(length + 1)));
-                add_all(
-                    resolver,
-                    denials.map(|(conditions, rank)| self.place_copy(fixed_response(500), conditions, rank)),
-                )
-            }
-        }
-    }
-
-    fn deny_match(
-        &self,
-        resolver: &mut BackendResolver<'a, '_>,
-        conditions: &MatchSpec,
-        rank: PathRank,
-    ) -> bool {
-        let levels = self.levels();
-        if levels.is_empty() {
-            return add_all(resolver, [self.place(fixed_response(500), conditions.clone(), rank)]);
-        }
-        let (mut denials, mut seen) = (Vec::new(), Vec::new());
-        for level in levels {
-            let (purpose, level_rank) = if level.name == self.host {
-                (Purpose::Deny, rank)
+        for (index, (conditions, rank)) in matches.into_iter().enumerate() {
+            let name = if index == 0 {
+                self.name.clone()
             } else {
-                (Purpose::DenyAtWiderHost, PathRank::First)
+                entry_name(self.label, &(&self.name, &conditions))
             };
-            let matches: Vec<_> = match level.yield_to_others(resolver.route, conditions, rank, purpose) {
-                Ok(Remainder { general, contested }) => {
-                    general.into_iter().chain(contested).map(|own| (own, level_rank)).collect()
-                }
-                Err(Collision { exposed, .. }) => {
-                    exposed.into_iter().map(|(own, length)| (own, PathRank::Prefix(length + 1))).collect()
-                }
-            };
-            // The gateway refuses two routes with the same conditions, whatever their precedence.
-            for (conditions, rank) in matches {
-                if !seen.contains(&conditions) {
-                    seen.push(conditions.clone());
-                    let denial =
-                        RouteSpec { name: Some(self.name_of_copy(&conditions)), ..fixed_response(500) };
-                    // A denial has the precedence of the host whose routes it shields, so that more specific routes keep their requests.
-                    denials.push(self.port.place_route_among(
-                        denial,
-                        [self.host, level.name],
-                        conditions,
-                        rank,
-                    ));
-                }
-            }
+            let route = self.port.place_route(action.clone(), self.host, conditions, rank);
+            result =
+                result.and(resolver.builder.add_route(RouteSpec { name: Some(name), ..route }).map(drop));
         }
-        add_all(resolver, denials)
+        result.map_err(|problem| Collision {
+            problem,
+            exposes_requests: resolver.builder.has_invalid_match(self.host, conditions),
+        })
     }
 
-    fn levels(&self) -> Vec<&SharedHost<'a>> {
-        self.shared_hosts.levels(self.port.node_port, self.host)
+    /// Returns the denial for `conditions`, in place of a match of `route` that has this `rank`.
+    fn deny(&self, route: &'a Object<Route>, conditions: MatchSpec, rank: PathRank) -> Denial<'a> {
+        let name = Some(entry_name(self.label, &(&self.name, &conditions)));
+        let response = RouteSpec { name, ..fixed_response(500) };
+        Denial::new(route, self.port.place_route(response, self.host, conditions, rank.raised()), rank)
     }
-
-    fn place(&self, action: RouteSpec, conditions: MatchSpec, rank: PathRank) -> RouteSpec {
-        RouteSpec {
-            name: Some(self.name.clone()),
-            ..self.port.place_route(action, self.host, conditions, rank)
-        }
-    }
-
-    fn place_copy(&self, action: RouteSpec, conditions: MatchSpec, rank: PathRank) -> RouteSpec {
-        RouteSpec { name: Some(self.name_of_copy(&conditions)), ..self.place(action, conditions, rank) }
-    }
-
-    fn name_of_copy(&self, conditions: &MatchSpec) -> String {
-        entry_name(self.label, &(&self.name, conditions))
-    }
-}
-
-/// Returns whether any of the routes was added.
-fn add_all(resolver: &mut BackendResolver<'_, '_>, routes: impl IntoIterator<Item = RouteSpec>) -> bool {
-    routes.into_iter().filter_map(|route| resolver.builder.add_route(route).ok()).count() > 0
 }
 
 pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {

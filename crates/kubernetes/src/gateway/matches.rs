@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use gogate_config::spec::{Map, MatchSpec};
+use gogate_config::{
+    path_regex,
+    spec::{Map, MatchSpec},
+};
 
 use super::precedence::PathRank;
 use crate::{
@@ -49,17 +52,14 @@ pub(super) fn translate_match(source: &Match) -> Result<(MatchSpec, PathRank), S
 }
 
 /// Replaces the regular expressions of an invalid match with conditions that accept at least the same requests.
-pub(super) fn widen(mut conditions: MatchSpec, mut rank: PathRank) -> (MatchSpec, PathRank) {
+pub(super) fn widen(mut conditions: MatchSpec) -> MatchSpec {
     let any_value = |(name, _)| (name, "*".to_owned());
     conditions.headers.extend(conditions.headers_regex.drain(..).map(any_value));
     conditions.query.extend(conditions.query_regex.drain(..).map(any_value));
-    if let Some(regex) = &mut conditions.path_regex {
-        let start = literal_start(regex);
-        // Longer prefixes, which may belong to other routes, keep their requests.
-        rank = PathRank::Prefix(start.len());
-        *regex = format!("{start}.*");
+    if let Some(regex) = conditions.path_regex.as_mut().filter(|regex| path_regex::check(regex).is_err()) {
+        *regex = format!("{}.*", literal_start(regex.trim_start_matches('^')));
     }
-    (conditions, rank)
+    conditions
 }
 
 fn translate_path(source: &Match) -> Result<(MatchSpec, PathRank), String> {

@@ -20,7 +20,7 @@ pub(super) struct Port<'a> {
     pub node_port: u16,
     /// The host names of all listeners on this port.
     pub hostnames: Vec<&'a str>,
-    /// Whether a route has a regular expression, or is replaced by a denial that has one.
+    /// Whether a route has a regular expression, or is replaced by a denial.
     pub has_expressions: bool,
     /// Whether all routes have a `priority` in place of a `path_rank`.
     pub uses_priorities: bool,
@@ -171,24 +171,6 @@ impl<'a> Port<'a> {
             r#match: (conditions != MatchSpec::default()).then_some(conditions),
             ..route
         }
-    }
-
-    /// Like [`Self::place_route`], but the route has the precedence of `wider_host`, which covers `host`.
-    pub fn place_route_among(
-        &self,
-        route: RouteSpec,
-        [host, wider_host]: [&str; 2],
-        conditions: MatchSpec,
-        rank: PathRank,
-    ) -> RouteSpec {
-        if host == wider_host || self.uses_priorities {
-            let mut route = self.place_route(route, host, conditions, rank);
-            route.r#match.get_or_insert_default().priority =
-                self.uses_priorities.then(|| rank.priority(wider_host));
-            return route;
-        }
-        let host_regex = Some(regex::escape(host).replace(r"\*", ".+"));
-        self.place_route(route, wider_host, MatchSpec { host_regex, ..conditions }, rank)
     }
 }
 

@@ -13,12 +13,8 @@ use super::hostnames::specificity;
 pub(super) enum PathRank {
     /// A prefix of this length.
     Prefix(usize),
-    /// An expression that only keeps requests from the prefixes of its own namespace.
-    RegexCopy,
     Regex,
     Exact,
-    /// A denial that precedes all other routes of the host.
-    First,
 }
 
 impl PathRank {
@@ -26,11 +22,14 @@ impl PathRank {
         // A path has at most 1,024 characters.
         match self {
             Self::Prefix(length) => length as u64,
-            Self::RegexCopy => 1999,
             Self::Regex => 2000,
             Self::Exact => Match::EXACT_PATH_RANK.into(),
-            Self::First => u64::from(Match::EXACT_PATH_RANK) + 1,
         }
+    }
+
+    /// Returns the lowest rank that precedes this rank.
+    pub fn raised(self) -> Self {
+        Self::Prefix(self.value() as usize + 1)
     }
 
     /// Returns the `path_rank` for `conditions`, or `None` if their path already has this rank.
@@ -45,6 +44,7 @@ impl PathRank {
     /// Returns the `priority` that orders routes by their host, and then by this rank. The numbers are those of release 0.5.0, so that
     /// an upgrade of the controller rewrites no route.
     pub fn priority(self, host: &str) -> u64 {
-        specificity(host) * 10_000 + self.value().min(3000)
+        let above_exact = self.value().checked_sub(Self::Exact.value());
+        specificity(host) * 10_000 + above_exact.map_or(self.value(), |excess| 3000 + excess)
     }
 }

@@ -1,21 +1,20 @@
-//! Keeps the regular expressions and the denials of a route away from the prefixes of other namespaces.
+//! Keeps the regular expressions of a route away from the prefixes of older namespaces.
 //!
 //! The Gateway API leaves the precedence of expressions to the implementation, and gogate tries them before all prefixes. On a host
-//! that namespaces share, an expression such as `/.*` would therefore take another team's requests. An expression takes requests from
-//! an older prefix of another namespace only if it lies below that prefix, as a longer prefix would.
+//! that namespaces share, an expression such as `/.*` would therefore take another team's requests. If another namespace has an older
+//! route for the host, an expression instead has the rank of its literal beginning, as a prefix would. A copy of the expression for each
+//! longer path of its own namespace keeps these paths from bypassing its policies.
 
-mod exclusions;
-mod overlap;
+mod claims;
 
 use std::{
     cell::OnceCell,
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{BTreeSet, HashMap},
 };
 
 use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
 
-pub(super) use self::overlap::{Collision, Remainder};
-use self::overlap::{Overlap, Prefix};
+use self::claims::Claim;
 use super::{matches::translate_match, precedence::PathRank};
 use crate::{
     part::values::normalize_path,
@@ -25,44 +24,33 @@ use crate::{
     },
 };
 
-/// The routes of each host, by the node's port and the host's name. The name of a wildcard has no asterisk.
+/// Maximum number of copies of one expression at one host.
+const COPIES_MAX: usize = 64;
+
+/// The routes of each host, by the node's port and the host's name.
 #[derive(Default)]
 pub(super) struct SharedHosts<'a>(HashMap<(u16, &'a str), SharedHost<'a>>);
 
 #[derive(Default)]
 pub(super) struct SharedHost<'a> {
-    pub name: &'a str,
+    /// The oldest route is first.
     routes: Vec<&'a Object<Route>>,
-    /// The revisions of the routes that are too large to be served.
-    unserved: HashSet<u64>,
-    paths: OnceCell<Paths<'a>>,
+    has_several_namespaces: bool,
+    claims: OnceCell<Vec<Claim<'a>>>,
 }
 
-#[derive(Default)]
-struct Paths<'a> {
-    prefixes: Vec<Prefix<'a>>,
-    /// The exact paths, each with its namespace.
-    exact: HashSet<(&'a str, String)>,
-}
-
-/// Whether a generated route serves or denies its requests, which decides the requests that it leaves to other namespaces.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    Serve,
-    /// The route responds with 500 in place of an invalid match, so that its requests reach no rule with less protection. Only the
-    /// rules of its own namespace can lead to the same Service, so the denial covers no other requests.
-    Deny,
-    /// Like `Deny`, for the requests that would go on to the rules of a less specific host.
-    DenyAtWiderHost,
+/// The reason why a match cannot be served.
+pub(super) struct Collision {
+    pub problem: String,
+    /// Whether other rules of the namespace may now receive the requests of the match.
+    pub exposes_requests: bool,
 }
 
 impl<'a> SharedHosts<'a> {
-    /// Records that `route` serves a host, or only denies requests for it. Routes must be added oldest first.
-    pub fn add(&mut self, node_port: u16, host: &'a str, route: &'a Object<Route>, is_served: bool) {
-        let key = (node_port, host.trim_start_matches('*'));
-        let SharedHost { routes, unserved, .. } =
-            self.0.entry(key).or_insert_with(|| SharedHost { name: host, ..SharedHost::default() });
-        unserved.extend((!is_served).then_some(route.revision));
+    /// Records that `route` serves a host. Routes must be added oldest first.
+    pub fn add(&mut self, node_port: u16, host: &'a str, route: &'a Object<Route>) {
+        let SharedHost { routes, has_several_namespaces, .. } = self.0.entry((node_port, host)).or_default();
+        *has_several_namespaces |= routes.first().is_some_and(|first| first.namespace() != route.namespace());
         if routes.last().is_none_or(|last| last.revision != route.revision) {
             routes.push(route);
         }
@@ -70,108 +58,83 @@ impl<'a> SharedHosts<'a> {
 
     /// Returns the inputs that the neighbours of each route add to its translation, by the revision of the route.
     pub fn inputs(&self) -> HashMap<u64, BTreeSet<(usize, u64)>> {
-        // A new or changed route has the highest revision so far, and a removal changes the number of routes. A change of a Gateway
-        // invalidates all translations.
-        let state = |own: &SharedHost<'_>| {
-            (
-                own.routes.len() - own.unserved.len(),
-                own.routes.iter().map(|route| route.revision).max().unwrap_or_default(),
-            )
-        };
-        let states: HashMap<_, _> = self.0.iter().map(|(key, host)| (*key, state(host))).collect();
         let mut inputs = HashMap::<_, BTreeSet<_>>::new();
-        for (&(port, name), host) in &self.0 {
-            let levels = self.levels(port, name);
-            for route in host.routes.iter().filter(|_| !levels.is_empty()) {
-                let of_levels = levels.iter().map(|own| states[&(port, own.name.trim_start_matches('*'))]);
-                inputs.entry(route.revision).or_default().extend(of_levels);
+        for SharedHost { routes, .. } in self.0.values().filter(|host| host.has_several_namespaces) {
+            // A new or changed route has the highest revision so far, and a removal changes the number of routes. A change of a
+            // Gateway invalidates all translations.
+            let state = (routes.len(), routes.iter().map(|route| route.revision).max().unwrap_or_default());
+            for route in routes {
+                inputs.entry(route.revision).or_default().insert(state);
             }
         }
         inputs
     }
 
-    /// Returns the hosts whose routes can receive the requests for `host`, most specific first. Returns none if all these routes belong
-    /// to one namespace.
-    pub fn levels<'s>(&'s self, node_port: u16, host: &'a str) -> Vec<&'s SharedHost<'a>> {
-        let name = host.trim_start_matches('*');
-        let wider = name.match_indices('.').filter(|(start, _)| *start > 0).map(|(start, _)| &name[start..]);
-        let names = [name].into_iter().chain(wider).chain((!name.is_empty()).then_some(""));
-        let levels = names.filter_map(|name| self.0.get(&(node_port, name)));
-        let mut namespaces = levels.clone().flat_map(|own| &own.routes).map(|route| route.namespace());
-        let first = namespaces.next();
-        if namespaces.any(|other| Some(other) != first) { levels.collect() } else { Vec::new() }
+    /// Returns `None` unless several namespaces have routes for the host.
+    pub fn get<'s>(&'s self, node_port: u16, host: &'a str) -> Option<&'s SharedHost<'a>> {
+        self.0.get(&(node_port, host)).filter(|host| host.has_several_namespaces)
     }
 }
 
 impl<'a> SharedHost<'a> {
-    /// Removes the requests that belong to other namespaces from a match of `route`.
-    pub fn yield_to_others(
+    /// Returns the matches that replace an expression of `route`, each with its rank.
+    pub fn rank_expression(
         &self,
         route: &'a Object<Route>,
         conditions: &MatchSpec,
-        rank: PathRank,
-        purpose: Purpose,
-    ) -> Result<Remainder, Collision> {
-        let unchanged = || Ok(Remainder { general: Some(conditions.clone()), contested: Vec::new() });
-        let beginnings = match (&conditions.path_regex, rank, purpose) {
-            (_, PathRank::Exact | PathRank::Prefix(_), Purpose::Serve) => return unchanged(),
-            (Some(regex), ..) if path_regex::check(regex).is_err() => return unchanged(),
-            (Some(regex), ..) => path_regex::beginnings(regex),
-            (None, ..) => {
-                let path = conditions.path.as_ref().or(conditions.path_prefix.as_ref());
-                vec![format!("{}/", path.map_or("", |path| path.trim_end_matches('/')))]
+    ) -> Result<Vec<(MatchSpec, PathRank)>, Collision> {
+        let mut older = self.routes.iter().take_while(|other| other.revision != route.revision);
+        // The gateway reports an invalid expression.
+        let regex = conditions.path_regex.as_deref().filter(|regex| path_regex::check(regex).is_ok());
+        let Some(regex) = regex.filter(|_| older.any(|other| other.namespace() != route.namespace())) else {
+            return Ok(vec![(conditions.clone(), PathRank::Regex)]);
+        };
+        let expression = Claim::of_expression(route, regex);
+        let (own, others): (Vec<_>, Vec<_>) = (self.claims.get_or_init(|| self.find_claims()).iter())
+            .filter(|claim| claim.overlaps(&expression))
+            .partition(|claim| claim.route.namespace() == route.namespace());
+        let mut matches = Vec::from_iter(expression.share_of(conditions.clone(), &others)?);
+        for claim in own.into_iter().filter(|claim| claim.may_outrank(&expression, &others)) {
+            let Some(copy) = claim.restrict(conditions) else { continue };
+            // The gateway refuses two routes with the same conditions, whatever their ranks.
+            matches.extend(
+                claim
+                    .share_of(copy, &others)?
+                    .filter(|(new, _)| matches.iter().all(|(known, _)| known != new)),
+            );
+            if matches.len() > COPIES_MAX {
+                let problem = format!(
+                    "on a host that namespaces share, an expression may overlap with {COPIES_MAX} paths of its own namespace; begin it \
+                     with a longer path"
+                );
+                return Err(Collision { problem, exposes_requests: true });
             }
-        };
-        let Paths { prefixes, exact } = self.paths.get_or_init(|| self.find_paths());
-        // The namespace's own exact match precedes every prefix, and so would receive the requests that a denial yields.
-        if conditions.path.as_ref().is_some_and(|path| exact.contains(&(route.namespace(), path.clone()))) {
-            return unchanged();
         }
-        let overlaps = |prefix: &&Prefix<'_>| {
-            beginnings.iter().any(|text| prefix.path.starts_with(text) || text.starts_with(&prefix.path))
-        };
-        let (mut own, mut others): (Vec<_>, Vec<_>) = prefixes
-            .iter()
-            .filter(overlaps)
-            .partition(|prefix| prefix.route.namespace() == route.namespace());
-        // An expression may take requests from a newer route, or with a longer path, as a prefix could. A denial serves nobody.
-        others.retain(|Prefix { route: other, path, conditions, .. }| {
-            let is_reached = |text: &String| path.starts_with(text) || text.strip_suffix('/') == Some(path);
-            let is_older = other.seniority() < route.seniority() && beginnings.iter().any(is_reached);
-            conditions.is_some() && (purpose != Purpose::Serve || is_older)
-        });
-        // At a wider host, the denial also precedes exact paths and expressions.
-        let is_wider = purpose == Purpose::DenyAtWiderHost;
-        let own_exact = exact.iter().filter(|(namespace, _)| is_wider && *namespace == route.namespace());
-        let mut own_exact: Vec<_> =
-            own_exact.map(|(_, path)| Prefix::new(route, path.clone(), None)).collect();
-        own_exact.sort_by(|one, other| one.path.cmp(&other.path));
-        own.extend(own_exact.iter().filter(overlaps));
-        let may_reach_any_path =
-            is_wider && own.iter().any(|own| own.conditions.is_none() && own.path.len() <= 1);
-        let rest =
-            Prefix { is_fallback: true, ..Prefix::new(route, String::new(), Some(MatchSpec::default())) };
-        others.extend((purpose != Purpose::Serve && !may_reach_any_path).then_some(&rest));
-        Overlap { beginnings, own, others }.divide(conditions)
+        match others.into_iter().find(|other| expression.is_hidden_by(other)) {
+            Some(Claim { route, paths, .. }) if matches.is_empty() => {
+                let problem = format!(
+                    "the older {} of another namespace receives all these requests with its prefix `{}/`; begin the expression with \
+                     a longer path",
+                    route.id,
+                    paths.concat()
+                );
+                Err(Collision { problem, exposes_requests: false })
+            }
+            _ => Ok(matches),
+        }
     }
 
     /// Invalid matches are left out, because they receive no requests.
-    fn find_paths(&self) -> Paths<'a> {
-        let (mut paths, match_all) = (Paths::default(), [Match::default()]);
-        for &route in self.routes.iter().filter(|route| !self.unserved.contains(&route.revision)) {
-            let of_rules = route
-                .spec
-                .rules
-                .iter()
-                .map(|rule| if rule.matches.is_empty() { &match_all[..] } else { &rule.matches });
-            for source in of_rules.flatten() {
+    fn find_claims(&self) -> Vec<Claim<'a>> {
+        let (mut claims, match_all) = (Vec::new(), [Match::default()]);
+        for &route in &self.routes {
+            let rules = route.spec.rules.iter();
+            for source in
+                rules.flat_map(|rule| if rule.matches.is_empty() { &match_all[..] } else { &rule.matches })
+            {
                 match translate_match(source).ok().filter(|(conditions, _)| has_valid_regexes(conditions)) {
                     Some((MatchSpec { path_regex: Some(regex), .. }, PathRank::Regex)) => {
-                        let beginnings = path_regex::beginnings(&regex).into_iter();
-                        paths.prefixes.extend(beginnings.map(|path| Prefix::new(route, path, None)));
-                    }
-                    Some((MatchSpec { path: Some(path), .. }, _)) => {
-                        paths.exact.insert((route.namespace(), path));
+                        claims.push(Claim::of_expression(route, &regex));
                     }
                     Some((conditions, PathRank::Prefix(_))) => {
                         // A prefix with special characters has become an expression. So has a gRPC method without a service.
@@ -181,14 +144,13 @@ impl<'a> SharedHost<'a> {
                                 .filter(|path| path.len() > 1),
                             None => Some(conditions.path_prefix.clone().unwrap_or_default()),
                         };
-                        let conditions = Some(conditions);
-                        paths.prefixes.extend(path.map(|path| Prefix::new(route, path, conditions)));
+                        claims.extend(path.map(|path| Claim::of_prefix(route, path, conditions)));
                     }
                     _ => {}
                 }
             }
         }
-        paths
+        claims
     }
 }
 

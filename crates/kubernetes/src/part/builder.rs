@@ -10,7 +10,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 
 use super::{
     cache::TranslationCache,
-    names::{entry_name, protection_marker},
+    names::{derived_name, entry_name, protection_marker},
     output::{OwnedRoute, Part, StreamOwner},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
@@ -192,6 +192,25 @@ impl<'a> PartBuilder<'a> {
             self.push_route(denying);
         }
         Err(reason)
+    }
+
+    /// Returns the routes so far, in the order of the document.
+    pub fn owned_routes(&self) -> Vec<Arc<OwnedRoute>> {
+        self.routes.to_vec()
+    }
+
+    /// Lets the route at `index` respond with 500, except to the requests of the more specific match `remainder`.
+    pub fn deny_route(&mut self, index: usize, remainder: Option<MatchSpec>) {
+        let Some(route) = self.routes.get(index).cloned() else { return };
+        let RouteSpec { name, listeners, r#match, allow_encoded_slash, .. } = route.spec.clone();
+        let name = name.map(|name| derived_name(&name, "denied"));
+        let spec = RouteSpec { name, listeners, r#match, allow_encoded_slash, ..fixed_response(500) };
+        self.owner.clone_from(&route.owner);
+        self.routes.replace(index, OwnedRoute { spec, owner: route.owner.clone() });
+        if remainder.is_some() {
+            // If the gateway refuses the remainder, all requests of the route are denied.
+            _ = self.add_route(RouteSpec { r#match: remainder, ..route.spec.clone() });
+        }
     }
 
     /// Returns whether the gateway has refused a match with this host and path, so that nothing was added for it.

@@ -25,6 +25,12 @@ pub(crate) fn entry_name(label: &str, content: &impl Debug) -> String {
     format!("{PREFIX}{readable}.{}", short_hash(&(label, content)))
 }
 
+/// Returns another name with the label of the generated `name`.
+pub(crate) fn derived_name(name: &str, purpose: &str) -> String {
+    let (labelled, hash) = name.rsplit_once('.').unwrap_or((name, ""));
+    format!("{labelled}.{}", short_hash(&(hash, purpose)))
+}
+
 /// Returns the name of the policy that a part has while objects of `kind` protect some of its requests.
 pub(crate) fn protection_marker(kind: Kind) -> String {
     format!("{PREFIX}protected-by-{}", kind.name())

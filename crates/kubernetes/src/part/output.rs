@@ -69,3 +69,9 @@ pub(crate) struct StreamOwner {
     pub server_name: String,
     pub owner: Arc<Owner>,
 }
+
+impl OwnedRoute {
+    pub(crate) fn namespace(&self) -> Option<&str> {
+        self.owner.as_deref().map(|owner| &*owner.id.name.namespace)
+    }
+}

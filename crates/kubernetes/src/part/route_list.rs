@@ -59,6 +59,19 @@ impl RouteList {
         RouteOutcome::Added
     }
 
+    pub fn get(&self, index: usize) -> Option<&Arc<OwnedRoute>> {
+        self.routes.get(index).map(|indexed| &indexed.route)
+    }
+
+    /// Replaces a route with one that has the same listeners and match.
+    pub fn replace(&mut self, index: usize, route: OwnedRoute) {
+        self.routes[index].route = Arc::new(route);
+    }
+
+    pub fn to_vec(&self) -> Vec<Arc<OwnedRoute>> {
+        self.routes.iter().map(|indexed| Arc::clone(&indexed.route)).collect()
+    }
+
     pub fn into_indexed(self) -> Box<[IndexedRoute]> {
         self.routes.into()
     }

@@ -96,8 +96,7 @@ fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<((usize,
         conditions["headers"]["a"].as_str(),
         conditions["headers_regex"]["a"].as_str(),
     );
-    let is_met = conditions["host_regex"].as_str().is_none_or(|regex| is_match(regex, "shop.test"))
-        && method.is_none_or(|method| method == request.method)
+    let is_met = method.is_none_or(|method| method == request.method)
         && value.is_none_or(|value| request.header.is_some_and(|own| value == "*" || own == value))
         && regex.is_none_or(|regex| request.header.is_some_and(|own| is_match(regex, own)))
         && conditions["not"]
@@ -124,7 +123,13 @@ fn route_for<'a>(document: &'a Value, request: Request<'_>) -> &'a Value {
         Some((conditions["priority"].as_u64(), host, rank_for_request(conditions, request)?))
     };
     let routes = document["routes"].as_array().unwrap().iter().rev();
-    routes.filter_map(|route| Some((route, rank(route)?))).max_by_key(|(_, rank)| *rank).unwrap().0
+    let matching: Vec<_> = routes.filter_map(|route| Some((route, rank(route)?))).collect();
+    let (first, best) = matching.iter().max_by_key(|(_, rank)| *rank).unwrap();
+    // Among routes with the same path, more exclusions win.
+    let equal = matching
+        .iter()
+        .filter(|(route, rank)| rank == best && route["match"]["path_regex"] == first["match"]["path_regex"]);
+    equal.max_by_key(|(route, _)| route["match"]["not"].as_array().map(Vec::len)).unwrap().0
 }
 
 fn selected_route<'a>(document: &'a Value, path: &str) -> &'a Value {
@@ -328,7 +333,8 @@ fn a_denial_takes_no_request_from_another_namespace_whatever_its_age_and_host() 
         for path in ["/", "/cart", "/blogs"] {
             assert!(is_named_after(&selected_route(&document, path)["name"], "shop/web"), "{case} {path}");
         }
-        assert!(!is_named_after(&selected_route(&document, "/blog/admin")["name"], "rival/open"), "{case}");
+        let route = selected_route(&document, "/blog/admin");
+        assert!(route["respond"]["status"] == 500 || is_named_after(&route["name"], "shop/web"), "{case}");
     }
 }
 
@@ -358,19 +364,87 @@ fn a_protected_route_that_is_too_large_denies_only_its_own_paths() {
 }
 
 #[test]
-fn a_protected_expression_beside_too_many_prefixes_denies_only_its_own_namespace() {
+fn the_prefixes_of_an_older_namespace_do_not_change_the_routes_of_an_expression() {
     let mut cluster = shared_gateway();
-    let prefixes: Vec<_> = (0..65).map(|n| rule("PathPrefix", &format!("/p{n}"))).collect();
-    add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &prefixes);
+    let add_prefixes = |cluster: &mut Cluster, count| {
+        let rules: Vec<_> = (0..count).map(|n| rule("PathPrefix", &format!("/p{n}"))).collect();
+        let spec = json!({ "parentRefs": [{ "name": "edge" }], "hostnames": ["shop.test"], "rules": rules });
+        let metadata = json!({ "creationTimestamp": "2000-01-01T00:00:00Z" });
+        cluster.add(Kind::HttpRoute, "shop/web", &json!({ "metadata": metadata, "spec": spec }).to_string());
+    };
+    add_prefixes(&mut cluster, 1);
     let rules = [
         protected(rule("RegularExpression", ".*/admin")),
+        rule("RegularExpression", "/(en|de)/.*"),
         rule("PathPrefix", "/blog"),
-        rule("PathPrefix", "/p1"),
     ];
     add_route(&mut cluster, Kind::HttpRoute, "rival/web", Some("shop.test"), &rules);
+    let before = cluster.routes_of("rival/web");
+    add_prefixes(&mut cluster, 100);
+    assert_eq!(cluster.routes_of("rival/web"), before);
     let document = cluster.document();
-    assert_eq!(selected_route(&document, "/blog/admin")["respond"]["status"], 500);
+    for path in ["/admin", "/en/admin", "/blog/admin"] {
+        assert_eq!(selected_route(&document, path)["policies"], json!(["login"]), "{path}");
+    }
     assert!(is_named_after(&selected_route(&document, "/p1/admin")["name"], "shop/web"));
+}
+
+#[test]
+fn a_newer_namespace_does_not_take_an_equal_expression() {
+    let mut cluster = shared_gateway();
+    let rules =
+        [rule("RegularExpression", "/api/.*"), rule("PathPrefix", "/api/docs"), rule("PathPrefix", "/api")];
+    add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &rules);
+    add_route(&mut cluster, Kind::HttpRoute, "rival/web", Some("shop.test"), &rules[..1]);
+    assert!(is_named_after(&selected_route(&cluster.document(), "/api/1")["name"], "shop/web"));
+}
+
+#[test]
+fn no_request_of_an_invalid_protected_expression_reaches_another_rule_of_its_namespace() {
+    let invalid =
+        ["^/api/admin/(?!health).*", r"/api/admin(?!\.health).*", "/(api|editor/.*", "*.php", "/api(?!/x).*"];
+    let open = [
+        ("PathPrefix", "/"),
+        ("PathPrefix", "/api"),
+        ("PathPrefix", "/api/admin/a"),
+        ("RegularExpression", "/.*"),
+        ("RegularExpression", "/api/.*"),
+    ];
+    let shop_rules = [
+        rule("Exact", "/api/admin/e"),
+        rule("RegularExpression", "/api/admin/shop.*"),
+        rule("PathPrefix", "/cart"),
+    ];
+    let hosts = [Some("shop.test"), Some("*.test"), None];
+    for seed in seeds(100) {
+        let (mut cluster, mut random) = (shared_gateway(), StdRng::seed_from_u64(seed));
+        let (r#type, path) = open.choose(&mut random).unwrap();
+        let shop_host = *hosts.choose(&mut random).unwrap();
+        let paths = ["/api/admin/e", "/api/admin/shop", "/cart"];
+        let shop_routes = |cluster: &Cluster| {
+            let document = cluster.document();
+            paths.map(|path| is_named_after(&selected_route(&document, path)["name"], "shop/web"))
+        };
+        if random.random_ratio(3, 4) {
+            add_route(&mut cluster, Kind::HttpRoute, "shop/web", shop_host, &shop_rules);
+        }
+        add_route(
+            &mut cluster,
+            Kind::HttpRoute,
+            "rival/open",
+            *hosts.choose(&mut random).unwrap(),
+            &[rule(r#type, path)],
+        );
+        let before = shop_routes(&cluster);
+        let rule = protected(rule("RegularExpression", invalid.choose(&mut random).unwrap()));
+        add_route(&mut cluster, Kind::HttpRoute, "rival/admin", Some("shop.test"), &[rule]);
+        assert_eq!(
+            selected_route(&cluster.document(), "/api/admin/a/b.php")["respond"]["status"],
+            500,
+            "seed {seed}"
+        );
+        assert_eq!(shop_routes(&cluster), before, "seed {seed}");
+    }
 }
 
 #[test]

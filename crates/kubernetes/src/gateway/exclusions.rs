@@ -1,50 +1,30 @@
-//! Expresses a prefix without some of its longer paths as an item of `match.not`.
+//! Builds the items of `match.not`.
 
 use std::collections::BTreeSet;
 
 use gogate_config::spec::{ExclusionSpec, MatchSpec};
 
+/// The gateway's limit for `match.not`.
+pub(super) const EXCLUSIONS_MAX: usize = 64;
+
 /// Each character of a kept path nests an expression, and the gateway limits the depth. A longer path is kept by its beginning.
 const KEPT_PATH_BYTES_MAX: usize = 48;
 
-/// The part of a path that follows an excluded prefix and its slash.
+/// The characters of a path that remain to be compared.
 #[derive(Clone, Copy)]
-pub(super) struct KeptPath<'a> {
+struct KeptPath<'a> {
     rest: &'a str,
     /// Whether `a` covers only `a` and `a/b`, instead of `ab` too.
     has_whole_segments: bool,
 }
 
-impl<'a> KeptPath<'a> {
-    /// Returns `None` unless `path` is below `prefix`.
-    pub fn new(prefix: &str, path: &'a str, has_whole_segments: bool) -> Option<Self> {
-        let rest = path
-            .strip_prefix(prefix)?
-            .strip_prefix('/')
-            .filter(|rest| !rest.is_empty() && rest.is_ascii())?;
-        Some(Self {
-            rest: rest.get(..KEPT_PATH_BYTES_MAX).unwrap_or(rest),
-            has_whole_segments: has_whole_segments && rest.len() <= KEPT_PATH_BYTES_MAX,
-        })
-    }
-}
-
-/// Returns the `conditions` of the prefix `path`, without the longer paths in `kept`.
-pub(super) fn exclusion(path: &str, conditions: &MatchSpec, kept: &[KeptPath<'_>]) -> ExclusionSpec {
+/// Excludes the requests of a match, whatever their host.
+pub(super) fn exclusion_of(conditions: &MatchSpec) -> ExclusionSpec {
     let MatchSpec {
-        mut path_prefix,
-        mut path_regex,
-        methods,
-        headers,
-        query,
-        headers_regex,
-        query_regex,
-        ..
+        path, path_prefix, path_regex, methods, headers, query, headers_regex, query_regex, ..
     } = conditions.clone();
-    if let Some(others) = outside(kept).filter(|_| !kept.is_empty()) {
-        (path_prefix, path_regex) = (None, Some(format!("{}(?:/{others})?", regex::escape(path))));
-    }
     ExclusionSpec {
+        path,
         path_prefix,
         path_regex,
         methods,
@@ -54,6 +34,20 @@ pub(super) fn exclusion(path: &str, conditions: &MatchSpec, kept: &[KeptPath<'_>
         query_regex,
         ..ExclusionSpec::default()
     }
+}
+
+/// Excludes every path that begins with none of `paths`. Returns `None` if there is no such path.
+pub(super) fn exclusion_of_other_paths(paths: &[String], has_whole_segments: bool) -> Option<ExclusionSpec> {
+    let kept = paths.iter().map(|path| {
+        let path = path.strip_prefix('/').unwrap_or_default();
+        let length = path.bytes().take(KEPT_PATH_BYTES_MAX).take_while(u8::is_ascii).count();
+        KeptPath {
+            rest: &path[..length],
+            has_whole_segments: has_whole_segments && length == path.len() && length > 0,
+        }
+    });
+    let others = outside(&kept.collect::<Vec<_>>())?;
+    Some(ExclusionSpec { path_regex: Some(format!("/{others}")), ..ExclusionSpec::default() })
 }
 
 /// Returns an expression for every text that none of `paths` covers, or `None` if there is no such text.

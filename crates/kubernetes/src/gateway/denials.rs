@@ -1,0 +1,131 @@
+//! Keeps the requests of a protected rule that cannot be served from reaching a rule with less protection.
+//!
+//! Only the rules of the same namespace can lead to the same Service. If no other namespace has routes for the host, one route that
+//! responds with 500 precedes these rules. Otherwise each of these rules is divided instead, into the requests that it still serves and
+//! the rest, which receive 500. That takes no request from another namespace, and depends on none of its routes.
+
+use std::collections::{HashMap, HashSet};
+
+use gogate_config::{
+    path_regex,
+    spec::{ExclusionSpec, MatchSpec, RouteSpec},
+};
+
+use super::{
+    exclusions::{EXCLUSIONS_MAX, exclusion_of},
+    hostnames::covering_names,
+    precedence::PathRank,
+};
+use crate::{
+    part::{PartBuilder, RouteOutcome, values::literal_start},
+    resources::{object::Object, routes::Route},
+};
+
+/// The requests that a protected match might have received at one listener and host.
+pub(super) struct Denial<'a> {
+    owner: &'a Object<Route>,
+    /// The route that responds with 500 to all these requests.
+    response: RouteSpec,
+    /// The rank of the protected match.
+    rank: PathRank,
+    /// The path of each request begins with one of these texts.
+    beginnings: Vec<String>,
+    /// Whether every request whose path has one of the `beginnings` is denied.
+    is_unconditional: bool,
+}
+
+fn host_of(route: &RouteSpec) -> &str {
+    route.r#match.as_ref().and_then(|own| own.host.as_deref()).unwrap_or_default()
+}
+
+/// Returns the text with which every path of a match begins.
+fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
+    let literal = path.clone().or_else(|| path_prefix.clone());
+    literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
+}
+
+impl<'a> Denial<'a> {
+    pub fn new(owner: &'a Object<Route>, response: RouteSpec, rank: PathRank) -> Self {
+        let conditions = response.r#match.clone().unwrap_or_default();
+        let texts =
+            conditions.path_regex.as_deref().and_then(|regex| path_regex::texts(regex.strip_suffix(".*")?));
+        let MatchSpec { methods, headers, query, .. } = &conditions;
+        let is_unconditional =
+            texts.is_some() && methods.is_empty() && headers.is_empty() && query.is_empty();
+        let beginnings = texts.unwrap_or_else(|| vec![beginning_of(&conditions)]);
+        Self { owner, response, rank, beginnings, is_unconditional }
+    }
+
+    /// Returns whether a route for the same or a wider host may receive some of the denied requests. `beginning` is that of the route.
+    fn reaches(&self, route: &RouteSpec, beginning: &str) -> bool {
+        let precedes_rule = route.r#match.as_ref().is_some_and(|own| match self.rank {
+            PathRank::Exact => false,
+            PathRank::Regex => own.path.is_some(),
+            PathRank::Prefix(length) => {
+                own.path.is_some() || own.path_prefix.as_ref().is_some_and(|own| own.len() > length)
+            }
+        });
+        !(precedes_rule && host_of(route) == host_of(&self.response))
+            && self.beginnings.iter().any(|own| own.starts_with(beginning) || beginning.starts_with(own))
+    }
+
+    fn covers(&self, route: &RouteSpec, beginning: &str) -> bool {
+        self.is_unconditional
+            && host_of(route) == host_of(&self.response)
+            && self.beginnings.iter().any(|own| beginning.starts_with(own))
+    }
+
+    fn exclusion(&self) -> Option<ExclusionSpec> {
+        let conditions = self.response.r#match.as_ref()?;
+        Some(ExclusionSpec { host: conditions.host.clone(), ..exclusion_of(conditions) })
+    }
+}
+
+/// Applies the denials, after the routes of all objects have been added.
+pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[Denial<'_>]) {
+    if denials.is_empty() {
+        return;
+    }
+    let routes = builder.owned_routes();
+    let is_merged = builder.settings.merge_namespaces;
+    let mut namespaces = HashMap::<_, HashSet<_>>::new();
+    for (namespace, route) in
+        routes.iter().filter(|_| !is_merged).filter_map(|own| own.namespace().zip(Some(&own.spec)))
+    {
+        namespaces
+            .entry((&route.listeners, host_of(route).trim_start_matches('*')))
+            .or_default()
+            .insert(namespace);
+    }
+
+    let mut by_place = HashMap::<_, Vec<_>>::new();
+    for denial @ Denial { owner, response, .. } in denials {
+        let places = || covering_names(host_of(response)).map(|host| (&response.listeners, host));
+        let mut neighbours = places().filter_map(|place| namespaces.get(&place)).flatten();
+        builder.set_owner(owner);
+        if neighbours.any(|namespace| *namespace != owner.namespace())
+            || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added))
+        {
+            let namespace = (!is_merged).then(|| owner.namespace());
+            places().for_each(|place| by_place.entry((namespace, place)).or_default().push(denial));
+        }
+    }
+
+    for (index, route) in routes.iter().enumerate().filter(|(_, own)| own.spec.respond.is_none()) {
+        let place = (&route.spec.listeners, host_of(&route.spec).trim_start_matches('*'));
+        let Some(candidates) = by_place.get(&(route.namespace().filter(|_| !is_merged), place)) else {
+            continue;
+        };
+        let mut conditions = route.spec.r#match.clone().unwrap_or_default();
+        let beginning = beginning_of(&conditions);
+        let reaching = candidates.iter().filter(|denial| denial.reaches(&route.spec, &beginning));
+        let reaching: Vec<_> = reaching.take(EXCLUSIONS_MAX + 1).collect();
+        if reaching.is_empty() {
+            continue;
+        }
+        conditions.not.extend(reaching.iter().filter_map(|denial| denial.exclusion()));
+        let has_remainder = conditions.not.len() <= EXCLUSIONS_MAX
+            && !reaching.iter().any(|denial| denial.covers(&route.spec, &beginning));
+        builder.deny_route(index, has_remainder.then_some(conditions));
+    }
+}
