@@ -300,6 +300,8 @@ impl<'a> DocumentSync<'a> {
                             is_lasting,
                         );
                         self.applied = applied;
+                        // If a peak of traffic has caused the refusal, the objects that are left out fit again soon.
+                        self.next_reload = self.next_reload.min(started_at + LASTING_SHORTAGE);
                         return if is_relieved { Ok(None) } else { Err(refusal.detail.into()) };
                     }
                     // Replacing the whole part repairs an operator's changes. If that needs too much memory, the patch's problems must do.

@@ -181,8 +181,8 @@ impl Rejections {
     /// whether that is possible.
     ///
     /// A large patch loses its new objects first, then its edited ones, and never unchanged ones. A small patch shows that the nodes
-    /// are full. It loses the new objects of the namespaces that have already lost others, and then displaces the newest large objects.
-    /// That happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
+    /// are full. It loses the new objects of the namespaces that are large or have already lost others. Otherwise it displaces the newest
+    /// large objects, which happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
     pub(crate) fn relieve_memory(
         &mut self,
         active: &Part,
@@ -206,7 +206,16 @@ impl Rejections {
         if new.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes {
             return self.reject_larger_half(new);
         }
-        new.retain(|owner, _| self.oversized_namespaces.contains(&owner.id.name.namespace));
+        let mut by_namespace = HashMap::<&str, Size>::new();
+        for (owner, size) in sizes_by_owner(part, &document) {
+            let sum = by_namespace.entry(&owner.id.name.namespace).or_default();
+            *sum = *sum + size;
+        }
+        new.retain(|owner, _| {
+            let namespace = &owner.id.name.namespace;
+            self.oversized_namespaces.contains(namespace)
+                || by_namespace.get(&**namespace).is_some_and(|size| !size.fits_into(SMALL_NAMESPACE_MAX))
+        });
         if self.reject_larger_half(new) {
             return true;
         }

@@ -267,6 +267,27 @@ fn new_ingresses_yield_the_memory_to_the_edit_of_a_larger_one_that_is_served() {
 }
 
 #[test]
+fn a_small_new_ingress_of_a_large_namespace_is_left_out_as_soon_as_the_nodes_are_full() {
+    let servers = servers_with_sites(2);
+    let mut newer = servers.update(|state| {
+        set_hosts(state, 0, 500);
+        set_hosts(state, 1, 20);
+        state.objects.get_mut("ingresses").unwrap().split_off(1)
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        let ingresses = state.objects.get_mut("ingresses").unwrap();
+        newer[0]["metadata"]["namespace"] = ingresses[0]["metadata"]["namespace"].clone();
+        ingresses.extend(newer);
+        state.routes_per_write_max = Some(10);
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, 1, "the gateway's memory"));
+}
+
+#[test]
 fn an_older_ingress_whose_routes_grow_beyond_the_part_displaces_no_served_one() {
     let servers = servers_with_sites(2);
     servers.update(|state| {
