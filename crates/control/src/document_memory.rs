@@ -16,6 +16,8 @@ const BYTES_PER_REGEX: usize = 8 << 10;
 /// The memory for each repetition that a regex for a host, a header or a query parameter allows, as in `{1,63}`. It includes the
 /// cache for matching.
 const BYTES_PER_REPETITION: usize = 600;
+/// The same for a `path_regex`, which shares its automaton with the other expressions of its host.
+const BYTES_PER_PATH_REPETITION: usize = 100;
 /// The size limits of such a regex allow no more repetitions than this.
 const REPETITIONS_MAX: usize = 2_000;
 /// The regexes that rewrite paths and headers match Unicode, in which the class `\w` is very large.
@@ -40,7 +42,7 @@ const PROGRAM_BYTES: usize = 12 << 20;
 /// Returns the memory for parsing, validating and compiling `text`.
 #[must_use]
 pub fn for_compiling(text: &str) -> usize {
-    for_entries(text) + for_value_regexes(text)
+    for_entries(text) + for_match_regexes(text)
 }
 
 fn for_entries(text: &str) -> usize {
@@ -60,17 +62,20 @@ pub fn for_parsing(text: &str) -> usize {
 /// compiles the whole document, and calls such as `config get` parse it.
 pub(crate) fn check_fits_as_a_whole(text: &SharedText) -> Result<(), String> {
     let available = memory_max().saturating_sub(PROGRAM_BYTES);
-    let fits = |compiling: usize| {
+    let fits = |text: &str| {
+        let (entries, free) = (for_entries(text), free_bytes_without_traffic());
+        let (compiling, parsing) = (entries + for_match_regexes(text), entries / PARSING_DIVISOR);
         let headroom = compiling / HEADROOM_DIVISOR;
-        // The estimates are generous, so the measured memory decides near the limit.
-        compiling + headroom <= available
-            || (compiling <= available && headroom <= free_bytes_without_traffic())
+        // The estimates are usually generous, so the measured memory decides near the limit. It also decides if they are too low,
+        // because a document that cannot be read cannot be repaired either.
+        (compiling + headroom <= available && (parsing <= free || Claim::is_guaranteed(parsing)))
+            || (compiling <= available && headroom <= free)
     };
     // The length decides on most nodes, so that a small change does not scan a large document.
     let ordinary_bytes = text.len() * BYTES_PER_TEXT_BYTE_MAX;
     let is_short = ordinary_bytes * REGEX_DOCUMENT_FACTOR <= available
         || (ordinary_bytes <= available && free_bytes_without_traffic() >= memory_max() / 2);
-    if is_short || fits(for_compiling(&text.render())) {
+    if is_short || fits(&text.render()) {
         return Ok(());
     }
     Err(format!(
@@ -112,17 +117,20 @@ fn for_regexes(text: &str) -> usize {
     keys.map(estimate).sum()
 }
 
-/// Returns the memory of the regexes in `host_regex`, `headers_regex` and `query_regex`, each of which is compiled separately.
-fn for_value_regexes(text: &str) -> usize {
+/// Returns the memory of the regexes in a route's `match`, beyond what [`for_regexes`] counts. Parsing does not need it.
+fn for_match_regexes(text: &str) -> usize {
     let mut seen = HashSet::new();
     let estimate = |(start, key): (usize, &str)| {
-        let is_for_values = ["host", "headers", "query"].iter().any(|name| text[..start].ends_with(name));
-        let value =
-            text[start + key.len()..].trim_start_matches('"').strip_prefix(':').filter(|_| is_for_values);
+        let (base, per_repetition) = if text[..start].ends_with("path") {
+            (0, BYTES_PER_PATH_REPETITION)
+        } else {
+            (BYTES_PER_REGEX, BYTES_PER_REPETITION)
+        };
+        let value = text[start + key.len()..].trim_start_matches('"').strip_prefix(':');
         let value = value.map(leading_value).filter(|value| seen.insert(*value))?;
         let upper_bound = |before: &str| before.rsplit([',', '{']).next()?.parse::<usize>().ok();
         let repetitions = value.split('}').filter_map(upper_bound).fold(0, usize::saturating_add);
-        Some(BYTES_PER_REGEX + repetitions.min(REPETITIONS_MAX) * BYTES_PER_REPETITION)
+        Some(base + repetitions.min(REPETITIONS_MAX) * per_repetition)
     };
     text.match_indices("_regex").filter_map(estimate).sum()
 }
@@ -178,14 +186,17 @@ mod tests {
     }
 
     #[test]
-    fn each_distinct_regex_for_a_header_counts_with_its_repetitions() {
+    fn each_distinct_regex_of_a_match_counts_with_its_repetitions() {
         let text = r#"- {"match":{"headers_regex":{"a":"x{1,63}y{2}"},"path":"/1"}}
 - {"match":{"headers_regex":{"a":"x{1,63}y{2}"},"path":"/2"}}
 - match:
     query_regex:
       b: z{5}
     path_regex: /z{100}"#;
-        assert_eq!(for_value_regexes(text), 2 * BYTES_PER_REGEX + 70 * BYTES_PER_REPETITION);
+        assert_eq!(
+            for_match_regexes(text),
+            2 * BYTES_PER_REGEX + 70 * BYTES_PER_REPETITION + 100 * BYTES_PER_PATH_REPETITION
+        );
     }
 
     #[test]
