@@ -16,6 +16,7 @@ mod http;
 mod instance;
 mod listeners;
 mod matches;
+mod overrides;
 mod ports;
 mod precedence;
 mod references;
@@ -28,10 +29,10 @@ mod streams;
 
 pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owned_services};
 
-use std::{collections::BTreeMap, hash::Hash, sync::Arc};
+use std::{collections::BTreeMap, hash::Hash, rc::Rc, sync::Arc};
 
 use self::{
-    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver, denials::Denial,
+    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver, http::Adjustments,
     instance::GatewayInstance, route_report::RouteReport, shared_hosts::SharedHosts,
 };
 use crate::{
@@ -79,7 +80,7 @@ pub(crate) fn translate<'a>(
     let neighbours = shared_hosts.inputs();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
-    let mut denials = Vec::new();
+    let mut adjustments = Vec::new();
     feedback.statuses.reserve(routes.len() + gateways.len());
     for (route, attachments) in routes.into_iter().zip(attachments) {
         let inputs = (
@@ -87,9 +88,9 @@ pub(crate) fn translate<'a>(
             neighbours.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
             attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
         );
-        let parents = builder.add_unit(inputs, |builder| {
+        let (parents, own_adjustments) = builder.add_unit(inputs, |builder| {
             builder.set_owner(route);
-            let effects = (tls_policies.uses, denials.len());
+            let (policy_uses, mut adjustments) = (tls_policies.uses, Adjustments::default());
             let translate = |attachment: &Attachment<'a>| {
                 translate_for_parent(
                     builder,
@@ -98,17 +99,26 @@ pub(crate) fn translate<'a>(
                     &mut gateways[attachment.gateway],
                     attachment,
                     &shared_hosts,
-                    &mut denials,
+                    &mut adjustments,
                 )
             };
             let parents: Arc<[_]> = attachments.iter().map(translate).collect();
+            let has_adjustments = !adjustments.expressions.is_empty() || !adjustments.denials.is_empty();
             // The other kinds of routes change their Gateway's port.
-            (parents, is_http(route) && (tls_policies.uses, denials.len()) == effects)
+            (
+                (parents, has_adjustments.then(|| Rc::new(adjustments))),
+                is_http(route) && tls_policies.uses == policy_uses,
+            )
         });
+        adjustments.extend(own_adjustments.map(|own| (route, own)));
         feedback.set_status(route, StatusDetails::Route { parents });
     }
 
-    denials::apply(builder, &denials);
+    let expressions =
+        adjustments.iter().flat_map(|(route, own)| own.expressions.iter().map(|item| (*route, item)));
+    overrides::apply(builder, feedback, &Vec::from_iter(expressions));
+    let denials = adjustments.iter().flat_map(|(route, own)| own.denials.iter().map(|item| (*route, item)));
+    denials::apply(builder, &Vec::from_iter(denials));
     tls_policies.report(feedback);
     builder.clear_owner();
     for gateway in gateways {
@@ -157,7 +167,7 @@ fn translate_for_parent<'a>(
     GatewayInstance { object, listeners, ports, client_certificate, .. }: &mut GatewayInstance<'a>,
     attachment: &Attachment<'a>,
     shared_hosts: &SharedHosts<'a>,
-    denials: &mut Vec<Denial<'a>>,
+    adjustments: &mut Adjustments,
 ) -> ParentStatus {
     let report = RouteReport::default();
     let mut resolver =
@@ -172,7 +182,7 @@ fn translate_for_parent<'a>(
             resolver.report.lost_host = port.lost_host(listener, route, listeners);
         }
         if is_http(route) {
-            http::add_routes(&mut resolver, listener, port, shared_hosts, denials);
+            http::add_routes(&mut resolver, listener, port, shared_hosts, adjustments);
         } else {
             streams::add_destinations(&mut resolver, listener, port);
         }
@@ -181,7 +191,7 @@ fn translate_for_parent<'a>(
         if let Some(port) =
             ports.get(&listener.port()).filter(|_| is_http(route) && listener.failure().is_none())
         {
-            http::deny_oversized(route, listener, port, denials);
+            http::deny_oversized(route, listener, port, adjustments);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

@@ -17,13 +17,16 @@ use super::{
     precedence::PathRank,
 };
 use crate::{
-    part::{PartBuilder, RouteOutcome, values::literal_start},
+    part::{
+        PartBuilder, RouteOutcome,
+        names::derived_name,
+        values::{fixed_response, literal_start},
+    },
     resources::{object::Object, routes::Route},
 };
 
 /// The requests that a protected match might have received at one listener and host.
-pub(super) struct Denial<'a> {
-    owner: &'a Object<Route>,
+pub(super) struct Denial {
     /// The route that responds with 500 to all these requests.
     response: RouteSpec,
     /// The rank of the protected match.
@@ -32,6 +35,17 @@ pub(super) struct Denial<'a> {
     beginnings: Vec<String>,
     /// Whether every request whose path has one of the `beginnings` is denied.
     is_unconditional: bool,
+}
+
+/// Returns a route that responds with 500 to the requests of `route`.
+pub(super) fn denying(route: &RouteSpec) -> RouteSpec {
+    let name = route.name.as_deref().map(|name| derived_name(name, "denied"));
+    RouteSpec {
+        name,
+        listeners: route.listeners.clone(),
+        r#match: route.r#match.clone(),
+        ..fixed_response(500)
+    }
 }
 
 fn host_of(route: &RouteSpec) -> &str {
@@ -44,8 +58,8 @@ fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> 
     literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
 }
 
-impl<'a> Denial<'a> {
-    pub fn new(owner: &'a Object<Route>, response: RouteSpec, rank: PathRank) -> Self {
+impl Denial {
+    pub fn new(response: RouteSpec, rank: PathRank) -> Self {
         let conditions = response.r#match.clone().unwrap_or_default();
         let texts =
             conditions.path_regex.as_deref().and_then(|regex| path_regex::texts(regex.strip_suffix(".*")?));
@@ -53,7 +67,7 @@ impl<'a> Denial<'a> {
         let is_unconditional =
             texts.is_some() && methods.is_empty() && headers.is_empty() && query.is_empty();
         let beginnings = texts.unwrap_or_else(|| vec![beginning_of(&conditions)]);
-        Self { owner, response, rank, beginnings, is_unconditional }
+        Self { response, rank, beginnings, is_unconditional }
     }
 
     /// Returns whether a route for the same or a wider host may receive some of the denied requests. `beginning` is that of the route.
@@ -82,7 +96,7 @@ impl<'a> Denial<'a> {
 }
 
 /// Applies the denials, after the routes of all objects have been added.
-pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[Denial<'_>]) {
+pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[(&Object<Route>, &Denial)]) {
     if denials.is_empty() {
         return;
     }
@@ -99,7 +113,7 @@ pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[Denial<'_>]) {
     }
 
     let mut by_place = HashMap::<_, Vec<_>>::new();
-    for denial @ Denial { owner, response, .. } in denials {
+    for &(owner, denial @ Denial { response, .. }) in denials {
         let places = || covering_names(host_of(response)).map(|host| (&response.listeners, host));
         let mut neighbours = places().filter_map(|place| namespaces.get(&place)).flatten();
         builder.set_owner(owner);
@@ -126,6 +140,7 @@ pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[Denial<'_>]) {
         conditions.not.extend(reaching.iter().filter_map(|denial| denial.exclusion()));
         let has_remainder = conditions.not.len() <= EXCLUSIONS_MAX
             && !reaching.iter().any(|denial| denial.covers(&route.spec, &beginning));
-        builder.deny_route(index, has_remainder.then_some(conditions));
+        let remainder = has_remainder.then(|| RouteSpec { r#match: Some(conditions), ..route.spec.clone() });
+        builder.replace_route(index, denying(&route.spec), Vec::from_iter(remainder));
     }
 }

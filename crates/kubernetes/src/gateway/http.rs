@@ -8,26 +8,37 @@ use super::{
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
     listeners::ResolvedListener,
     matches::{covering_match, translate_match, widen},
+    overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
     references::gogate_annotations,
     rules::translate_rule,
-    shared_hosts::{Collision, SharedHosts},
+    shared_hosts::SharedHosts,
 };
 use crate::{
-    part::{names::entry_name, values::fixed_response},
+    part::{
+        names::{derived_name, entry_name},
+        values::fixed_response,
+    },
     resources::{
         object::Object,
         routes::{Match, Route, Rule},
     },
 };
 
+/// The effects of one object on the other routes of its namespace, which apply once all routes are known.
+#[derive(Default)]
+pub(super) struct Adjustments {
+    pub expressions: Vec<SharedExpression>,
+    pub denials: Vec<Denial>,
+}
+
 pub(super) fn add_routes<'a>(
     resolver: &mut BackendResolver<'a, '_>,
     listener: &ResolvedListener<'a>,
     port: &Port<'a>,
     shared_hosts: &SharedHosts<'a>,
-    denials: &mut Vec<Denial<'a>>,
+    adjustments: &mut Adjustments,
 ) {
     let route = resolver.route;
     let hosts = port.route_hosts(listener, &route.spec.hostnames);
@@ -55,16 +66,12 @@ pub(super) fn add_routes<'a>(
             for host in &hosts {
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
-                let placement = Placement { port, host, label: &label, name };
-                let Err(Collision { mut problem, exposes_requests }) =
-                    placement.serve(resolver, shared_hosts, (&conditions, rank), &action)
-                else {
+                let action = RouteSpec { name: Some(name), ..action.clone() };
+                let placement =
+                    Placement { port, host, shared_hosts, is_protected: has_shared_policies(route, rule) };
+                let Err(problem) = placement.serve(resolver, action, (&conditions, rank), adjustments) else {
                     continue;
                 };
-                if exposes_requests && has_shared_policies(route, rule) {
-                    denials.push(placement.deny(route, widen(conditions.clone()), rank));
-                    problem += "; because the rule has policies, this namespace's routes respond with 500 to the requests that it might match";
-                }
                 resolver.report.reject_rule(rule_index, problem);
             }
         }
@@ -76,13 +83,13 @@ pub(super) fn deny_oversized<'a>(
     route: &'a Object<Route>,
     listener: &ResolvedListener<'a>,
     port: &Port<'a>,
-    denials: &mut Vec<Denial<'a>>,
+    adjustments: &mut Adjustments,
 ) {
     let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
     let Some(conditions) = covering_match(protected) else { return };
     for host in port.route_hosts(listener, &route.spec.hostnames) {
-        let (label, name) = ("oversized", entry_name("oversized", &(&route.id, &port.listener_name, host)));
-        denials.push(Placement { port, host, label, name }.deny(route, conditions.clone(), PathRank::Exact));
+        let name = entry_name("oversized", &(&route.id, &port.listener_name, host));
+        adjustments.denials.push(denial(port, host, name, conditions.clone(), PathRank::Exact));
     }
 }
 
@@ -97,48 +104,58 @@ fn mark_optional_kinds(resolver: &mut BackendResolver<'_, '_>, listener: &Resolv
 struct Placement<'s, 'a> {
     port: &'s Port<'a>,
     host: &'a str,
-    label: &'s str,
-    name: String,
+    shared_hosts: &'s SharedHosts<'a>,
+    is_protected: bool,
 }
 
 impl<'a> Placement<'_, 'a> {
     fn serve(
         &self,
         resolver: &mut BackendResolver<'a, '_>,
-        shared_hosts: &SharedHosts<'a>,
+        action: RouteSpec,
         (conditions, rank): (&MatchSpec, PathRank),
-        action: &RouteSpec,
-    ) -> Result<(), Collision> {
-        let shared =
-            shared_hosts.get(self.port.node_port, self.host).filter(|_| matches!(rank, PathRank::Regex));
-        let matches = match shared {
-            Some(shared) => shared.rank_expression(resolver.route, conditions)?,
-            None => vec![(conditions.clone(), rank)],
+        adjustments: &mut Adjustments,
+    ) -> Result<(), String> {
+        let Self { port, host, is_protected, .. } = *self;
+        let shared = self.shared_hosts.get(port.node_port, host).filter(|_| matches!(rank, PathRank::Regex));
+        let share = shared.map(|shared| shared.share_of(resolver.route, conditions)).transpose()?.flatten();
+        let (own_conditions, own_rank) = match &share {
+            Some(share) => (share.conditions.clone(), share.rank),
+            None => (Some(conditions.clone()), rank),
         };
-        // A refused route must not keep the others out, because each leaves a denial in its place.
-        let mut result = Ok(());
-        for (index, (conditions, rank)) in matches.into_iter().enumerate() {
-            let name = if index == 0 {
-                self.name.clone()
-            } else {
-                entry_name(self.label, &(&self.name, &conditions))
-            };
-            let route = self.port.place_route(action.clone(), self.host, conditions, rank);
-            result =
-                result.and(resolver.builder.add_route(RouteSpec { name: Some(name), ..route }).map(drop));
+        let name = action.name.clone().unwrap_or_default();
+        let expression = share.map(|share| {
+            SharedExpression::new(
+                port.place_route(action.clone(), host, conditions.clone(), own_rank),
+                &share,
+                is_protected,
+            )
+        });
+        let route = own_conditions.map(|own| port.place_route(action, host, own, own_rank));
+        match route.map(|route| resolver.builder.add_route(route)).transpose() {
+            Err(problem) if is_protected && resolver.builder.has_invalid_match(host, conditions) => {
+                adjustments.denials.push(denial(
+                    port,
+                    host,
+                    derived_name(&name, "denial"),
+                    widen(conditions.clone()),
+                    rank,
+                ));
+                Err(problem
+                    + "; because the rule has policies, this namespace's routes respond with 500 to the requests that it might match")
+            }
+            result => {
+                adjustments.expressions.extend(expression);
+                result.map(drop)
+            }
         }
-        result.map_err(|problem| Collision {
-            problem,
-            exposes_requests: resolver.builder.has_invalid_match(self.host, conditions),
-        })
     }
+}
 
-    /// Returns the denial for `conditions`, in place of a match of `route` that has this `rank`.
-    fn deny(&self, route: &'a Object<Route>, conditions: MatchSpec, rank: PathRank) -> Denial<'a> {
-        let name = Some(entry_name(self.label, &(&self.name, &conditions)));
-        let response = RouteSpec { name, ..fixed_response(500) };
-        Denial::new(route, self.port.place_route(response, self.host, conditions, rank.raised()), rank)
-    }
+/// Returns the denial for `conditions`, in place of a match that has this `rank`.
+fn denial(port: &Port<'_>, host: &str, name: String, conditions: MatchSpec, rank: PathRank) -> Denial {
+    let response = RouteSpec { name: Some(name), ..fixed_response(500) };
+    Denial::new(port.place_route(response, host, conditions, rank.raised()), rank)
 }
 
 pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {

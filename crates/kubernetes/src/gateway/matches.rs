@@ -62,6 +62,13 @@ pub(super) fn widen(mut conditions: MatchSpec) -> MatchSpec {
     conditions
 }
 
+/// Returns the number of conditions for the method, the headers and the query.
+pub(super) fn count_conditions(
+    MatchSpec { methods, headers, headers_regex, query, query_regex, .. }: &MatchSpec,
+) -> usize {
+    methods.len() + headers.len() + headers_regex.len() + query.len() + query_regex.len()
+}
+
 fn translate_path(source: &Match) -> Result<(MatchSpec, PathRank), String> {
     if let Some(MethodMatch::Grpc(method)) = &source.method {
         return translate_grpc_method(method);

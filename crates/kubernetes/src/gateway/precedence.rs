@@ -8,6 +8,8 @@ use gogate_config::{document::Match, spec::MatchSpec};
 
 use super::hostnames::specificity;
 
+const PRIORITIES_PER_HOST: u64 = 10_000;
+
 /// The kind of a path match, which decides its precedence among the routes of its host.
 #[derive(Clone, Copy)]
 pub(super) enum PathRank {
@@ -18,7 +20,7 @@ pub(super) enum PathRank {
 }
 
 impl PathRank {
-    fn value(self) -> u64 {
+    pub fn value(self) -> u64 {
         // A path has at most 1,024 characters.
         match self {
             Self::Prefix(length) => length as u64,
@@ -32,19 +34,29 @@ impl PathRank {
         Self::Prefix(self.value() as usize + 1)
     }
 
-    /// Returns the `path_rank` for `conditions`, or `None` if their path already has this rank.
-    pub fn for_conditions(self, conditions: &MatchSpec) -> Option<u64> {
-        let own = match conditions.path {
+    fn of_path(conditions: &MatchSpec) -> Self {
+        match conditions.path {
             Some(_) => Self::Exact,
             None => Self::Prefix(conditions.path_prefix.as_ref().map_or(0, String::len)),
-        };
-        Some(self.value()).filter(|rank| *rank > own.value())
+        }
+    }
+
+    /// Returns the value of the rank that a route has been given. It is lower for an exact path with a priority, but still above that of
+    /// every expression.
+    pub fn value_in(conditions: &MatchSpec) -> u64 {
+        let priority = conditions.priority.map(|priority| priority % PRIORITIES_PER_HOST);
+        priority.or(conditions.path_rank).unwrap_or(Self::of_path(conditions).value())
+    }
+
+    /// Returns the `path_rank` for `conditions`, or `None` if their path already has this rank.
+    pub fn for_conditions(self, conditions: &MatchSpec) -> Option<u64> {
+        Some(self.value()).filter(|rank| *rank > Self::of_path(conditions).value())
     }
 
     /// Returns the `priority` that orders routes by their host, and then by this rank. The numbers are those of release 0.5.0, so that
     /// an upgrade of the controller rewrites no route.
     pub fn priority(self, host: &str) -> u64 {
         let above_exact = self.value().checked_sub(Self::Exact.value());
-        specificity(host) * 10_000 + above_exact.map_or(self.value(), |excess| 3000 + excess)
+        specificity(host) * PRIORITIES_PER_HOST + above_exact.map_or(self.value(), |excess| 3000 + excess)
     }
 }

@@ -2,10 +2,8 @@
 //!
 //! The Gateway API leaves the precedence of expressions to the implementation, and gogate tries them before all prefixes. On a host
 //! that namespaces share, an expression such as `/.*` would therefore take another team's requests. If another namespace has an older
-//! route for the host, an expression instead has the rank of its literal beginning, as a prefix would. A copy of the expression for each
-//! longer path of its own namespace keeps these paths from bypassing its policies.
-
-mod claims;
+//! route for the host, an expression instead has the rank of its literal beginning, as a prefix would. The [overrides](super::overrides)
+//! then restore its precedence within its own namespace.
 
 use std::{
     cell::OnceCell,
@@ -14,8 +12,11 @@ use std::{
 
 use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
 
-use self::claims::Claim;
-use super::{matches::translate_match, precedence::PathRank};
+use super::{
+    exclusions::{EXCLUSIONS_MAX, exclusion_of},
+    matches::{count_conditions, translate_match},
+    precedence::PathRank,
+};
 use crate::{
     part::values::normalize_path,
     resources::{
@@ -24,8 +25,8 @@ use crate::{
     },
 };
 
-/// Maximum number of copies of one expression at one host.
-const COPIES_MAX: usize = 64;
+/// A prefix has at most this many characters. The limit keeps a long expression below the expressions of the oldest namespace.
+const PATH_LENGTH_MAX: usize = 1024;
 
 /// The routes of each host, by the node's port and the host's name.
 #[derive(Default)]
@@ -39,11 +40,20 @@ pub(super) struct SharedHost<'a> {
     claims: OnceCell<Vec<Claim<'a>>>,
 }
 
-/// The reason why a match cannot be served.
-pub(super) struct Collision {
-    pub problem: String,
-    /// Whether other rules of the namespace may now receive the requests of the match.
-    pub exposes_requests: bool,
+/// One match of the type `PathPrefix`, or one literal beginning of a regular expression.
+struct Claim<'a> {
+    route: &'a Object<Route>,
+    /// The path without a trailing slash, so that it is empty for `/`.
+    path: String,
+    /// The conditions of a `PathPrefix`, or `None` for an expression.
+    prefix: Option<MatchSpec>,
+}
+
+/// The place of an expression among the routes of other namespaces.
+pub(super) struct Share {
+    pub rank: PathRank,
+    /// The match without the older prefixes that equal its beginning, or `None` if these leave it no request.
+    pub conditions: Option<MatchSpec>,
 }
 
 impl<'a> SharedHosts<'a> {
@@ -77,50 +87,50 @@ impl<'a> SharedHosts<'a> {
 }
 
 impl<'a> SharedHost<'a> {
-    /// Returns the matches that replace an expression of `route`, each with its rank.
-    pub fn rank_expression(
+    /// Returns the share of an expression of `route`, or `None` if the expression keeps its usual precedence. Fails if the expression
+    /// cannot receive any request.
+    pub fn share_of(
         &self,
         route: &'a Object<Route>,
         conditions: &MatchSpec,
-    ) -> Result<Vec<(MatchSpec, PathRank)>, Collision> {
+    ) -> Result<Option<Share>, String> {
         let mut older = self.routes.iter().take_while(|other| other.revision != route.revision);
         // The gateway reports an invalid expression.
-        let regex = conditions.path_regex.as_deref().filter(|regex| path_regex::check(regex).is_ok());
-        let Some(regex) = regex.filter(|_| older.any(|other| other.namespace() != route.namespace())) else {
-            return Ok(vec![(conditions.clone(), PathRank::Regex)]);
-        };
-        let expression = Claim::of_expression(route, regex);
-        let (own, others): (Vec<_>, Vec<_>) = (self.claims.get_or_init(|| self.find_claims()).iter())
-            .filter(|claim| claim.overlaps(&expression))
-            .partition(|claim| claim.route.namespace() == route.namespace());
-        let mut matches = Vec::from_iter(expression.share_of(conditions.clone(), &others)?);
-        for claim in own.into_iter().filter(|claim| claim.may_outrank(&expression, &others)) {
-            let Some(copy) = claim.restrict(conditions) else { continue };
-            // The gateway refuses two routes with the same conditions, whatever their ranks.
-            matches.extend(
-                claim
-                    .share_of(copy, &others)?
-                    .filter(|(new, _)| matches.iter().all(|(known, _)| known != new)),
-            );
-            if matches.len() > COPIES_MAX {
-                let problem = format!(
-                    "on a host that namespaces share, an expression may overlap with {COPIES_MAX} paths of its own namespace; begin it \
-                     with a longer path"
-                );
-                return Err(Collision { problem, exposes_requests: true });
+        let regex = conditions.path_regex.as_deref().filter(|_| {
+            older.any(|other| other.namespace() != route.namespace()) && has_valid_regexes(conditions)
+        });
+        let Some(beginnings) = regex.map(path_regex::beginnings) else { return Ok(None) };
+        let paths = || beginnings.iter().map(|text| text.trim_end_matches('/'));
+        let length = paths().map(str::len).min().unwrap_or_default().min(PATH_LENGTH_MAX);
+        let claims = self.claims.get_or_init(|| self.find_claims());
+        let mut conditions = conditions.clone();
+        let mut hiding = None;
+        for claim @ Claim { route: other, path, prefix } in claims {
+            let is_older = other.namespace() != route.namespace() && other.seniority() < route.seniority();
+            let Some(prefix) = prefix.as_ref().filter(|_| is_older && paths().any(|own| own == path)) else {
+                continue;
+            };
+            conditions.not.push(exclusion_of(prefix));
+            if claim.covers(&beginnings) || conditions.not.len() > EXCLUSIONS_MAX {
+                hiding = Some(claim);
+                break;
             }
         }
-        match others.into_iter().find(|other| expression.is_hidden_by(other)) {
-            Some(Claim { route, paths, .. }) if matches.is_empty() => {
-                let problem = format!(
-                    "the older {} of another namespace receives all these requests with its prefix `{}/`; begin the expression with \
-                     a longer path",
-                    route.id,
-                    paths.concat()
-                );
-                Err(Collision { problem, exposes_requests: false })
-            }
-            _ => Ok(matches),
+        let is_own_and_longer = |own: &Claim<'_>| {
+            own.route.namespace() == route.namespace()
+                && (own.prefix.is_some() || own.path.len() > length)
+                && paths().any(|path| own.path.starts_with(path))
+        };
+        match hiding {
+            Some(Claim { route: other, path, .. }) if !claims.iter().any(is_own_and_longer) => Err(format!(
+                "the older {} of another namespace receives all these requests with its prefix `{path}/`; begin the expression with a \
+                 longer path",
+                other.id
+            )),
+            _ => Ok(Some(Share {
+                rank: PathRank::Prefix(length).raised(),
+                conditions: hiding.is_none().then_some(conditions),
+            })),
         }
     }
 
@@ -134,7 +144,10 @@ impl<'a> SharedHost<'a> {
             {
                 match translate_match(source).ok().filter(|(conditions, _)| has_valid_regexes(conditions)) {
                     Some((MatchSpec { path_regex: Some(regex), .. }, PathRank::Regex)) => {
-                        claims.push(Claim::of_expression(route, &regex));
+                        let paths = path_regex::beginnings(&regex)
+                            .into_iter()
+                            .map(|text| text.trim_end_matches('/').to_owned());
+                        claims.extend(paths.map(|path| Claim { route, path, prefix: None }));
                     }
                     Some((conditions, PathRank::Prefix(_))) => {
                         // A prefix with special characters has become an expression. So has a gRPC method without a service.
@@ -144,13 +157,23 @@ impl<'a> SharedHost<'a> {
                                 .filter(|path| path.len() > 1),
                             None => Some(conditions.path_prefix.clone().unwrap_or_default()),
                         };
-                        claims.extend(path.map(|path| Claim::of_prefix(route, path, conditions)));
+                        claims.extend(path.map(|path| Claim { route, path, prefix: Some(conditions) }));
                     }
                     _ => {}
                 }
             }
         }
         claims
+    }
+}
+
+impl Claim<'_> {
+    /// Returns whether this is a prefix that receives every request whose path has one of the `beginnings`.
+    fn covers(&self, beginnings: &[String]) -> bool {
+        let is_below =
+            |text: &String| text.strip_prefix(&self.path).is_some_and(|rest| rest.starts_with('/'));
+        self.prefix.as_ref().is_some_and(|own| count_conditions(own) == 0)
+            && (self.path.is_empty() || beginnings.iter().all(is_below))
     }
 }
 

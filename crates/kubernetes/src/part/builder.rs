@@ -10,7 +10,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 
 use super::{
     cache::TranslationCache,
-    names::{derived_name, entry_name, protection_marker},
+    names::{entry_name, protection_marker},
     output::{OwnedRoute, Part, StreamOwner},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
@@ -199,18 +199,17 @@ impl<'a> PartBuilder<'a> {
         self.routes.to_vec()
     }
 
-    /// Lets the route at `index` respond with 500, except to the requests of the more specific match `remainder`.
-    pub fn deny_route(&mut self, index: usize, remainder: Option<MatchSpec>) {
-        let Some(route) = self.routes.get(index).cloned() else { return };
-        let RouteSpec { name, listeners, r#match, allow_encoded_slash, .. } = route.spec.clone();
-        let name = name.map(|name| derived_name(&name, "denied"));
-        let spec = RouteSpec { name, listeners, r#match, allow_encoded_slash, ..fixed_response(500) };
-        self.owner.clone_from(&route.owner);
-        self.routes.replace(index, OwnedRoute { spec, owner: route.owner.clone() });
-        if remainder.is_some() {
-            // If the gateway refuses the remainder, all requests of the route are denied.
-            _ = self.add_route(RouteSpec { r#match: remainder, ..route.spec.clone() });
+    /// Replaces the route at `index` with a route that has the same match, and adds `more_specific` routes for the same owner. A route
+    /// that the gateway has refused responds with 500, and the requests of a refused match go to the next less specific route.
+    pub fn replace_route(&mut self, index: usize, mut spec: RouteSpec, more_specific: Vec<RouteSpec>) {
+        let Some(route) = self.routes.get(index) else { return };
+        self.owner = route.owner.clone();
+        if self.rejections.check_route(&spec).is_err() {
+            let RouteSpec { name, listeners, r#match, .. } = spec;
+            spec = RouteSpec { name, listeners, r#match, ..fixed_response(500) };
         }
+        self.routes.replace(index, OwnedRoute { spec, owner: self.owner.clone() });
+        more_specific.into_iter().for_each(|route| drop(self.add_route(route)));
     }
 
     /// Returns whether the gateway has refused a match with this host and path, so that nothing was added for it.

@@ -32,23 +32,25 @@ const NAMESPACE_ROUTES_MAX: usize = 30_000;
 const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 /// The objects of a namespace count as small until they have this size together.
-const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100 };
+const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100, expressions: 32 };
 /// The limit of a part is divided by this number to get the reserve for small objects.
 const RESERVE_DIVISOR: usize = 5;
 /// The limit of a part is divided by this number to get the capacity that new objects leave for the edits of served objects.
 const HEADROOM_DIVISOR: usize = 32;
 
-/// The size of a document or of one object's entries, in the two units that the gateway limits.
+/// The size of a document or of one object's entries, in the units that the gateway limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Size {
     bytes: usize,
     /// The number of references to stored secrets.
     references: usize,
+    /// The number of keys with regular expressions, which need far more of the nodes' memory than their text suggests.
+    expressions: usize,
 }
 
 impl Size {
     /// A document may have 16,000 references. The rest is for the operator's parts.
-    const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000 };
+    const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000, expressions: usize::MAX };
 
     pub fn of_part(part: &Part) -> Self {
         Self::of_document(&part.complete_document().to_json())
@@ -65,11 +67,17 @@ impl Size {
 
     fn of_json(value: &Value, further_bytes: usize) -> Self {
         let text = value.to_string();
-        Self { bytes: text.len() + further_bytes, references: text.matches("\"${secret:").count() }
+        Self {
+            bytes: text.len() + further_bytes,
+            references: text.matches("\"${secret:").count(),
+            expressions: text.matches("_regex\":").count(),
+        }
     }
 
     fn fits_into(self, limit: Self) -> bool {
-        self.bytes <= limit.bytes && self.references <= limit.references
+        self.bytes <= limit.bytes
+            && self.references <= limit.references
+            && self.expressions <= limit.expressions
     }
 
     /// Returns whether a part of this size has the capacity for all its objects, including the new ones.
@@ -82,13 +90,18 @@ impl Size {
     }
 
     fn divided_by(self, divisor: usize) -> Self {
-        Self { bytes: self.bytes / divisor, references: self.references / divisor }
+        Self {
+            bytes: self.bytes / divisor,
+            references: self.references / divisor,
+            expressions: self.expressions / divisor,
+        }
     }
 
     fn without(self, other: Self) -> Self {
         Self {
             bytes: self.bytes.saturating_sub(other.bytes),
             references: self.references.saturating_sub(other.references),
+            expressions: self.expressions.saturating_sub(other.expressions),
         }
     }
 }
@@ -97,7 +110,11 @@ impl Add for Size {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { bytes: self.bytes + other.bytes, references: self.references + other.references }
+        Self {
+            bytes: self.bytes + other.bytes,
+            references: self.references + other.references,
+            expressions: self.expressions + other.expressions,
+        }
     }
 }
 
@@ -414,6 +431,7 @@ mod tests {
                 let size = Size {
                     bytes: random.random_range(1..5000) * scale,
                     references: random.random_range(0..8) * scale,
+                    expressions: 0,
                 };
                 objects.push(Claim { namespace, size, growth: Growth::New });
                 let own = objects.iter().filter(|object| object.namespace == namespace);
@@ -445,7 +463,7 @@ mod tests {
     fn an_older_object_that_is_new_or_much_larger_leaves_headroom_for_the_edits_of_served_objects() {
         let claim = |namespace, kib: usize, growth| Claim {
             namespace,
-            size: Size { bytes: kib << 10, references: 0 },
+            size: Size { bytes: kib << 10, ..Size::default() },
             growth,
         };
         let excess = |claims: [Claim<'_>; 2]| excess_objects(&claims, Size::PART_MAX);

@@ -390,6 +390,84 @@ fn the_prefixes_of_an_older_namespace_do_not_change_the_routes_of_an_expression(
 }
 
 #[test]
+fn each_namespace_serves_its_share_of_a_host_with_the_same_rules_as_when_it_is_alone() {
+    let prefixes = ["/", "/api", "/api/blog", "/blog", "/en"].map(|path| ("PathPrefix", path));
+    let regexes = [
+        "/.*",
+        r".*\.php",
+        "/api/.*",
+        "/api/.*/admin",
+        "/(api/blog|rss)/.*",
+        "/[a-z]{2}/admin",
+        "/blog/[0-9]+",
+    ];
+    let matches = [&prefixes[..], &regexes.map(|regex| ("RegularExpression", regex))].concat();
+    let paths = [
+        "/x",
+        "/x.php",
+        "/api/x.php",
+        "/api/blog/admin",
+        "/api/blog/x",
+        "/blog/1",
+        "/blog/x.php",
+        "/en/admin",
+        "/rss/x.php",
+    ];
+    let label = |route: &Value| route["name"].as_str().unwrap().rsplit_once('.').unwrap().0.to_owned();
+    let mut of_newer_namespaces = 0;
+    for seed in seeds(100) {
+        let (mut shared, mut random) = (shared_gateway(), StdRng::seed_from_u64(seed));
+        let alone = ["shop", "rival", "third"].map(|namespace| {
+            let rules: Vec<_> =
+                matches.choose_multiple(&mut random, 3).map(|(r#type, value)| rule(r#type, value)).collect();
+            let mut own = shared_gateway();
+            for cluster in [&mut shared, &mut own] {
+                add_route(cluster, Kind::HttpRoute, &format!("{namespace}/web"), Some("shop.test"), &rules);
+            }
+            (namespace, own.document())
+        });
+        let document = shared.document();
+        for path in paths {
+            let served_by = label(selected_route(&document, path));
+            for (namespace, own) in
+                alone.iter().filter(|(namespace, _)| served_by.starts_with(&format!("k8s.{namespace}.")))
+            {
+                assert_eq!(
+                    served_by,
+                    label(selected_route(own, path)),
+                    "seed {seed}, {path}: {}",
+                    document["routes"]
+                );
+                of_newer_namespaces += usize::from(*namespace != "shop");
+            }
+        }
+    }
+    assert!(of_newer_namespaces > 100, "only {of_newer_namespaces} requests");
+}
+
+#[test]
+fn an_expression_takes_only_the_requests_that_a_longer_rule_of_its_namespace_really_matches() {
+    let mut cluster = shared_gateway();
+    add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &[rule("PathPrefix", "/")]);
+    let expressions = ["/.*", "/products/[0-9]+/reviews", "/[a-z]{2}/blog/.*"]
+        .map(|regex| rule("RegularExpression", regex));
+    add_route(&mut cluster, Kind::HttpRoute, "rival/web", Some("shop.test"), &expressions);
+    let document = cluster.document();
+    assert!(is_named_after(&selected_route(&document, "/products/1")["name"], "shop/web"));
+    assert!(is_named_after(&selected_route(&document, "/products/1/reviews")["name"], "rival/web"));
+
+    let prefixes: Vec<_> = (0..70).map(|n| rule("PathPrefix", &format!("/category-{n}"))).collect();
+    add_route(
+        &mut cluster,
+        Kind::HttpRoute,
+        "rival/web",
+        Some("shop.test"),
+        &[&prefixes, &expressions[2..]].concat(),
+    );
+    assert_eq!(cluster.routes_of("rival/web").len(), prefixes.len());
+}
+
+#[test]
 fn a_newer_namespace_does_not_take_an_equal_expression() {
     let mut cluster = shared_gateway();
     let rules =
