@@ -121,7 +121,7 @@ responses! {
     }
 
     pub struct NodeConfig => v1::NodeConfig {
-        #[schemars(extend("enum" = ["active", "pending", "failed", "unreachable", "unknown"]))]
+        #[schemars(extend("enum" = ["active", "pending", "failed", "unreachable", "stopped", "unknown"]))]
         pub state: String,
         /// The version of the gateway document that is active on the node.
         pub version: Option<u64>,

@@ -254,4 +254,10 @@ fn other_nodes_report_a_node_with_a_full_disk_as_stopped() {
         let is_listed = events.as_array().unwrap().iter().any(|event| event["event"] == "stopped");
         if is_listed { Ok(()) } else { Err(events.to_string()) }
     });
+    eventually(DETECTION_TIMEOUT, "the status of the configuration shows the node", || {
+        let status = get(cluster.admin(leader), "/v1/config/status").unwrap().json();
+        let nodes = status["nodes"].as_object().ok_or_else(|| status.to_string())?;
+        let stopped = nodes.values().filter(|node| node["state"] == "stopped").count();
+        if stopped == 1 { Ok(()) } else { Err(status.to_string()) }
+    });
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::containers;
 use crate::{
     call::{invocation::Invocation, query::time_left},
-    context::{Context, reload_problems},
+    context::{Context, peer_comparison::query_served_states, reload_problems},
     error::ApiError,
     resources::common::outcome_to_error,
 };
@@ -55,6 +55,8 @@ enum ActivationState {
     Pending(u64),
     Failed(u64, String),
     Unreachable,
+    /// The node runs, but has left the consensus.
+    Stopped,
     /// The node did not respond before the caller's deadline, which was too short to conclude that the node
     /// is unreachable.
     TimedOut,
@@ -188,12 +190,20 @@ pub(crate) async fn wait_for_node_states(
 }
 
 async fn query_node_states(context: &Context, version: u64, left: Duration) -> Vec<NodeConfigStatus> {
+    let deadline = Instant::now() + NODE_REPORT_TIMEOUT.min(left);
     let reports = context.cluster.member_reports(NODE_REPORT_TIMEOUT.min(left)).await;
-    let no_response =
-        || if left < NODE_REPORT_TIMEOUT { ActivationState::TimedOut } else { ActivationState::Unreachable };
+    // A node that has left the consensus refuses the first query at once, so the second query needs no time of its own.
+    let served = match reports.iter().all(|(_, report)| report.is_some()) {
+        true => BTreeMap::new(),
+        false => query_served_states(&context.cluster, time_left(deadline)).await,
+    };
     let state = |(member, report): (Member, Option<MemberReport>)| {
-        let running =
-            report.as_ref().map_or_else(no_response, |report| ActivationState::from_report(version, report));
+        let running = match &report {
+            Some(report) => ActivationState::from_report(version, report),
+            None if served.get(&member.id).is_some_and(|own| own.is_absent) => ActivationState::Stopped,
+            None if left < NODE_REPORT_TIMEOUT => ActivationState::TimedOut,
+            None => ActivationState::Unreachable,
+        };
         let applied = report.as_ref().map(|report| report.applied);
         let file_error = report.map(|report| report.file_error).unwrap_or_default();
         NodeConfigStatus { name: member.name, running, file_error, is_behind: false, applied }
@@ -218,7 +228,7 @@ impl ActivationState {
     fn is_pending(&self) -> bool {
         match self {
             Self::Pending(_) | Self::TimedOut => true,
-            Self::Active(_) | Self::Failed(..) | Self::Unreachable => false,
+            Self::Active(_) | Self::Failed(..) | Self::Unreachable | Self::Stopped => false,
         }
     }
 
@@ -228,6 +238,7 @@ impl ActivationState {
             Self::Pending(runs) => format!("pending: still runs version {runs}"),
             Self::Failed(_, reason) => format!("failed: {reason}"),
             Self::Unreachable => "unreachable".into(),
+            Self::Stopped => "stopped: it has left the consensus; check its disk".into(),
             Self::TimedOut => "unknown: it did not respond in time".into(),
         }
     }
@@ -242,6 +253,7 @@ impl ActivationState {
             Self::Pending(runs) => ("pending", Some(runs), None),
             Self::Failed(runs, reason) => ("failed", Some(runs), Some(reason)),
             Self::Unreachable => ("unreachable", None, None),
+            Self::Stopped => ("stopped", None, None),
             Self::TimedOut => ("unknown", None, None),
         };
         api::NodeConfig { state: state.into(), version, error, file_error, reload_problems }
