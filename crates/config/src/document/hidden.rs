@@ -31,6 +31,8 @@ struct MatchKey<'a> {
     listeners: Vec<&'a String>,
     hosts: Hosts<'a>,
     path: &'a PathPattern,
+    /// Of two routes that differ only in this rank, the lower route is unreachable, whichever comes first.
+    path_rank: u32,
     methods: Vec<&'a String>,
     headers: &'a [(String, Wanted)],
     query: &'a [(String, Wanted)],
@@ -191,6 +193,7 @@ impl<'a> MatchKey<'a> {
             listeners: if route.listeners.len() == listeners { Vec::new() } else { sorted(route.listeners) },
             hosts: route.matches.hosts(),
             path: if path.is_any() { &EVERY_PATH } else { path },
+            path_rank: route.matches.path_rank,
             methods: sorted(methods),
             host_regex: host_regex.as_ref(),
             cookies,

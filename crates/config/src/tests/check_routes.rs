@@ -182,6 +182,7 @@ fn a_shadowed_route_is_rejected() {
         ("path_prefix: /a, headers: { x: '1' }", "path_prefix: /a, headers: { x: '*' }", String::new()),
         ("path: /a, methods: [GET, POST]", "path: /a, methods: [GET]", hidden(1, "a", 4, &before("a"))),
         ("path: /a", "path: /a, methods: [GET]", String::new()),
+        ("path_regex: '/x.*'", "path_regex: '/x.*', path_rank: 5", hidden(0, "b", 5, &before("b"))),
     ] {
         check_route(
             &format!(
