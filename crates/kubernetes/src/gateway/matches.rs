@@ -62,11 +62,11 @@ pub(super) fn widen(mut conditions: MatchSpec) -> MatchSpec {
     conditions
 }
 
-/// Returns the number of conditions for the method, the headers and the query.
-pub(super) fn count_conditions(
+/// Returns the numbers by which the gateway orders the matches of one path. The highest is first.
+pub(super) fn specificity_of(
     MatchSpec { methods, headers, headers_regex, query, query_regex, .. }: &MatchSpec,
-) -> usize {
-    methods.len() + headers.len() + headers_regex.len() + query.len() + query_regex.len()
+) -> [usize; 3] {
+    [methods.len(), headers.len() + headers_regex.len(), query.len() + query_regex.len()]
 }
 
 fn translate_path(source: &Match) -> Result<(MatchSpec, PathRank), String> {

@@ -21,7 +21,7 @@ use regex_automata::{
 };
 
 use super::{
-    denials::denying, exclusions::exclusion_of, matches::count_conditions, precedence::PathRank,
+    denials::denying, exclusions::exclusion_of, matches::specificity_of, precedence::PathRank,
     shared_hosts::Share,
 };
 use crate::{
@@ -34,6 +34,9 @@ use crate::{
 const EXPRESSIONS_PER_ROUTE_MAX: usize = 16;
 /// Maximum number of exclusions that overrides add to the routes of one namespace.
 const EXCLUSIONS_PER_NAMESPACE_MAX: usize = 20_000;
+
+/// The order in which the gateway would try an expression if its namespace had the host to itself. The lowest position is first.
+type Position = (usize, Reverse<[usize; 3]>, usize);
 
 /// An expression at one listener and shared host.
 pub(super) struct SharedExpression {
@@ -59,11 +62,13 @@ impl SharedExpression {
     /// if the route repeats the expression of an even earlier route, with which the gateway then tries it.
     fn is_outranked_by(&self, conditions: &MatchSpec, is_repeated: bool) -> bool {
         let [own, other] = [&self.conditions, conditions].map(PathRank::value_in);
-        let loses_tie = is_repeated || conditions.path_regex.is_none();
+        let loses_tie = match conditions.path_regex == self.conditions.path_regex {
+            true => conditions.not.len() > self.exclusions.as_ref().map_or(0, Vec::len),
+            false => is_repeated || conditions.path_regex.is_none(),
+        };
         let leaves_requests =
             self.exclusions.as_ref().is_none_or(|own| own.iter().any(|item| !conditions.not.contains(item)));
-        conditions.path_regex != self.conditions.path_regex
-            && (other > own || other == own && loses_tie || leaves_requests)
+        other > own || other == own && loses_tie || leaves_requests
     }
 
     /// Returns whether the expression matches a path that begins with `text`, or with `text` and a slash if `is_prefix`.
@@ -103,14 +108,25 @@ pub(super) fn apply(
     feedback: &mut Feedback,
     expressions: &[(&Object<Route>, &SharedExpression)],
 ) {
+    if expressions.is_empty() {
+        return;
+    }
+    let routes = builder.owned_routes();
+    let has_usual_rank = |conditions: &MatchSpec| PathRank::value_in(conditions) == PathRank::Regex.value();
+    let usual = routes.iter().filter(|route| route.spec.r#match.as_ref().is_some_and(has_usual_rank));
+    let usual = usual.filter_map(|route| Some((route.namespace()?, &route.spec)));
+    let positions = positions_by_name(
+        usual.chain(expressions.iter().map(|(owner, own)| (owner.namespace(), &own.route))),
+    );
+    let mut in_order = expressions.to_vec();
+    in_order.sort_by_cached_key(|(_, own)| positions.get(&own.route.name));
     let mut by_place = HashMap::<_, Vec<_>>::new();
-    for &(owner, own) in expressions {
+    for (owner, own) in in_order {
         by_place
             .entry((owner.namespace(), &own.route.listeners, own.conditions.host.as_ref()))
             .or_default()
             .push(own);
     }
-    let routes = if by_place.is_empty() { Vec::new() } else { builder.owned_routes() };
     let (mut seen_regexes, mut used_exclusions, mut warnings) =
         (HashSet::new(), HashMap::<_, usize>::new(), HashSet::new());
     let match_all = MatchSpec::default();
@@ -122,14 +138,18 @@ pub(super) fn apply(
             .as_ref()
             .is_some_and(|regex| !seen_regexes.insert((listeners, host, regex)));
         let Some(owner) =
-            route.owner.as_deref().filter(|_| PathRank::value_in(conditions) < PathRank::Regex.value())
+            route.owner.as_deref().filter(|_| PathRank::value_in(conditions) <= PathRank::Regex.value())
         else {
             continue;
         };
         let namespace = &*owner.id.name.namespace;
         let Some(candidates) = by_place.get(&(namespace, listeners, host)) else { continue };
-        let earlier = candidates.iter().take_while(|own| own.route.name != spec.name).copied();
-        let mut overriding = find_overriding(earlier, conditions, is_repeated);
+        // A prefix has no position, because it follows all expressions.
+        let position = positions.get(&spec.name);
+        let is_earlier =
+            |own: &&SharedExpression| position.is_none() || positions.get(&own.route.name) < position;
+        let earlier = candidates.iter().copied().take_while(is_earlier);
+        let overriding = find_overriding(earlier, conditions, is_repeated);
         let count = overriding.len();
         let used = used_exclusions.entry(namespace).or_default();
         if count > EXPRESSIONS_PER_ROUTE_MAX || (count > 0 && *used >= EXCLUSIONS_PER_NAMESPACE_MAX) {
@@ -139,7 +159,6 @@ pub(super) fn apply(
             }
         } else if count > 0 {
             *used += count * (count + 1) / 2;
-            sort_by_precedence(&mut overriding);
             divide(builder, index, spec, &overriding);
         }
     }
@@ -162,17 +181,22 @@ fn find_overriding<'e>(
     earlier.filter(|own| own.is_outranked_by(conditions, is_repeated)).filter(overlaps).collect()
 }
 
-/// Moves a repeated expression with more conditions, such as a canary, before its first use.
-fn sort_by_precedence(expressions: &mut [&SharedExpression]) {
-    let in_order = expressions.to_vec();
-    expressions.sort_by_cached_key(|own| {
-        let count = count_conditions(&own.conditions);
-        let is_first = |other: &&SharedExpression| {
-            other.conditions.path_regex == own.conditions.path_regex
-                && count_conditions(&other.conditions) <= count
-        };
-        (in_order.iter().position(is_first), Reverse(count))
-    });
+/// Returns the position of each expression. `routes` have their namespaces, and are in the order of the document. A repeated expression
+/// with more conditions, such as a canary, moves before its first use.
+fn positions_by_name<'r>(
+    routes: impl Iterator<Item = (&'r str, &'r RouteSpec)>,
+) -> HashMap<&'r Option<String>, Position> {
+    let (mut uses, mut positions) = (HashMap::<_, Vec<_>>::new(), HashMap::new());
+    for (index, (namespace, route)) in routes.enumerate() {
+        let Some(conditions) = &route.r#match else { continue };
+        let specificity = specificity_of(conditions);
+        let earlier =
+            uses.entry((namespace, &route.listeners, &conditions.host, &conditions.path_regex)).or_default();
+        let first = earlier.iter().find(|(other, _)| *other <= specificity).map(|(_, first)| *first);
+        earlier.extend(first.is_none().then_some((specificity, index)));
+        positions.insert(&route.name, (first.unwrap_or(index), Reverse(specificity), index));
+    }
+    positions
 }
 
 /// Replaces the route at `index` with one route for each expression, and a last one with its own action. Each route excludes the

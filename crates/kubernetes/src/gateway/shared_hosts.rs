@@ -8,13 +8,18 @@
 use std::{
     cell::OnceCell,
     collections::{BTreeSet, HashMap},
+    sync::LazyLock,
 };
 
-use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
+use gogate_config::{
+    document::ValueRegex,
+    path_regex,
+    spec::{Map, MatchSpec},
+};
 
 use super::{
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
-    matches::{count_conditions, translate_match},
+    matches::{specificity_of, translate_match},
     precedence::PathRank,
 };
 use crate::{
@@ -38,6 +43,8 @@ pub(super) struct SharedHost<'a> {
     routes: Vec<&'a Object<Route>>,
     has_several_namespaces: bool,
     claims: OnceCell<Vec<Claim<'a>>>,
+    /// The expressions of the routes before which no other namespace has a route.
+    leading_expressions: OnceCell<Vec<MatchSpec>>,
 }
 
 /// One match of the type `PathPrefix`, or one literal beginning of a regular expression.
@@ -97,7 +104,9 @@ impl<'a> SharedHost<'a> {
         let mut older = self.routes.iter().take_while(|other| other.revision != route.revision);
         // The gateway reports an invalid expression.
         let regex = conditions.path_regex.as_deref().filter(|_| {
-            older.any(|other| other.namespace() != route.namespace()) && has_valid_regexes(conditions)
+            older.any(|other| other.namespace() != route.namespace())
+                && has_valid_regexes(conditions)
+                && !self.narrows_leading_expression(route, conditions)
         });
         let Some(beginnings) = regex.map(path_regex::beginnings) else { return Ok(None) };
         let paths = || beginnings.iter().map(|text| text.trim_end_matches('/'));
@@ -134,25 +143,37 @@ impl<'a> SharedHost<'a> {
         }
     }
 
-    /// Invalid matches are left out, because they receive no requests.
+    /// Returns whether an expression of `route` only adds conditions to an expression of its namespace that has the usual precedence,
+    /// as a canary does. No request of another namespace can match then.
+    fn narrows_leading_expression(&self, route: &Object<Route>, conditions: &MatchSpec) -> bool {
+        let leading = || self.routes.iter().take_while(|other| other.namespace() == route.namespace());
+        let find_expressions = || {
+            let matches = leading().flat_map(|other| valid_matches(other));
+            matches.filter(|(.., rank)| matches!(rank, PathRank::Regex)).map(|(_, own, _)| own).collect()
+        };
+        leading().next().is_some()
+            && self
+                .leading_expressions
+                .get_or_init(find_expressions)
+                .iter()
+                .any(|wide| includes(wide, conditions))
+    }
+
     fn find_claims(&self) -> Vec<Claim<'a>> {
-        let (mut claims, match_all) = (Vec::new(), [Match::default()]);
+        let mut claims = Vec::new();
         for &route in &self.routes {
-            let rules = route.spec.rules.iter();
-            for source in
-                rules.flat_map(|rule| if rule.matches.is_empty() { &match_all[..] } else { &rule.matches })
-            {
-                match translate_match(source).ok().filter(|(conditions, _)| has_valid_regexes(conditions)) {
-                    Some((MatchSpec { path_regex: Some(regex), .. }, PathRank::Regex)) => {
-                        let paths = path_regex::beginnings(&regex)
+            for (written_path, conditions, rank) in valid_matches(route) {
+                match (&conditions.path_regex, rank) {
+                    (Some(regex), PathRank::Regex) => {
+                        let paths = path_regex::beginnings(regex)
                             .into_iter()
                             .map(|text| text.trim_end_matches('/').to_owned());
                         claims.extend(paths.map(|path| Claim { route, path, prefix: None }));
                     }
-                    Some((conditions, PathRank::Prefix(_))) => {
+                    (regex, PathRank::Prefix(_)) => {
                         // A prefix with special characters has become an expression. So has a gRPC method without a service.
-                        let path = match conditions.path_regex {
-                            Some(_) => normalize_path(source.path.value.trim_end_matches('/'))
+                        let path = match regex {
+                            Some(_) => normalize_path(written_path.trim_end_matches('/'))
                                 .ok()
                                 .filter(|path| path.len() > 1),
                             None => Some(conditions.path_prefix.clone().unwrap_or_default()),
@@ -167,12 +188,38 @@ impl<'a> SharedHost<'a> {
     }
 }
 
+/// Returns the path as it is written, the conditions and the rank of each match. Invalid matches are left out, because they receive no
+/// requests.
+fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
+    static MATCH_ALL: LazyLock<[Match; 1]> = LazyLock::new(Default::default);
+    let sources = route.spec.rules.iter();
+    let sources =
+        sources.flat_map(|rule| if rule.matches.is_empty() { &MATCH_ALL[..] } else { &rule.matches });
+    sources.filter_map(|source| {
+        let (conditions, rank) = translate_match(source).ok()?;
+        has_valid_regexes(&conditions).then_some((source.path.value.as_str(), conditions, rank))
+    })
+}
+
+/// Returns whether `narrow` has the expression and all conditions of `wide`.
+fn includes(wide: &MatchSpec, narrow: &MatchSpec) -> bool {
+    fn is_subset<T: PartialEq>(some: &Map<T>, all: &Map<T>) -> bool {
+        some.iter().all(|(name, value)| all.get(name) == Some(value))
+    }
+    wide.path_regex == narrow.path_regex
+        && (wide.methods.is_empty() || wide.methods == narrow.methods)
+        && is_subset(&wide.headers, &narrow.headers)
+        && is_subset(&wide.headers_regex, &narrow.headers_regex)
+        && is_subset(&wide.query, &narrow.query)
+        && is_subset(&wide.query_regex, &narrow.query_regex)
+}
+
 impl Claim<'_> {
     /// Returns whether this is a prefix that receives every request whose path has one of the `beginnings`.
     fn covers(&self, beginnings: &[String]) -> bool {
         let is_below =
             |text: &String| text.strip_prefix(&self.path).is_some_and(|rest| rest.starts_with('/'));
-        self.prefix.as_ref().is_some_and(|own| count_conditions(own) == 0)
+        self.prefix.as_ref().is_some_and(|own| specificity_of(own) == [0; 3])
             && (self.path.is_empty() || beginnings.iter().all(is_below))
     }
 }

@@ -1,5 +1,7 @@
 //! The routes of one namespace must not change how an older namespace is served on the same Gateway.
 
+use std::cmp::Reverse;
+
 use gogate_kubernetes::resources::Kind;
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
@@ -86,8 +88,8 @@ struct Request<'a> {
     header: Option<&'a str>,
 }
 
-/// Returns the rank of a `match` among those with the same priority and host, or `None` if the request does not meet it.
-fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<((usize, usize), bool, usize)> {
+/// Returns the rank of the path of a `match`, or `None` if the request does not meet all its conditions.
+fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<(usize, usize)> {
     let paths = ["path", "path_prefix", "path_regex", "path_rank"]
         .map(|key| (key.to_owned(), conditions[key].clone()));
     let (_, path_rank) = rank_for_path(&Value::Object(paths.into_iter().collect()), request.path)?;
@@ -104,32 +106,31 @@ fn rank_for_request(conditions: &Value, request: Request<'_>) -> Option<((usize,
             .into_iter()
             .flatten()
             .all(|item| rank_for_request(item, request).is_none());
-    // Different expressions are tried in the order of the document, whatever their conditions.
-    let counts = conditions["path_regex"].is_null();
-    is_met.then_some((
-        path_rank,
-        counts && method.is_some(),
-        usize::from(counts && value.or(regex).is_some()),
-    ))
+    is_met.then_some(path_rank)
 }
 
-/// Returns the route that the gateway would select.
+fn specificity(conditions: &Value) -> (bool, bool, Option<usize>) {
+    let has = |key: &str| !conditions[key].is_null();
+    (has("methods"), has("headers") || has("headers_regex"), conditions["not"].as_array().map(Vec::len))
+}
+
+/// Returns the route that the gateway would select, by the rules of docs/reference/routes.md.
 fn route_for<'a>(document: &'a Value, request: Request<'_>) -> &'a Value {
+    let routes = document["routes"].as_array().unwrap();
     let rank = |route: &Value| {
         let conditions = &route["match"];
         let host = [Value::Null, json!("*.test"), json!("shop.test")]
             .iter()
             .position(|host| *host == conditions["host"])?;
-        Some((conditions["priority"].as_u64(), host, rank_for_request(conditions, request)?))
+        let path = rank_for_request(conditions, request)?;
+        let first_use = routes.iter().map(|other| &other["match"]).position(|other| {
+            conditions["path_regex"].is_string()
+                && ["host", "path_regex"].iter().all(|key| other[key] == conditions[key])
+                && specificity(other) <= specificity(conditions)
+        });
+        Some((conditions["priority"].as_u64(), host, path, Reverse(first_use), specificity(conditions)))
     };
-    let routes = document["routes"].as_array().unwrap().iter().rev();
-    let matching: Vec<_> = routes.filter_map(|route| Some((route, rank(route)?))).collect();
-    let (first, best) = matching.iter().max_by_key(|(_, rank)| *rank).unwrap();
-    // Among routes with the same path, more exclusions win.
-    let equal = matching
-        .iter()
-        .filter(|(route, rank)| rank == best && route["match"]["path_regex"] == first["match"]["path_regex"]);
-    equal.max_by_key(|(route, _)| route["match"]["not"].as_array().map(Vec::len)).unwrap().0
+    routes.iter().rev().max_by_key(|route| rank(route)).unwrap()
 }
 
 fn selected_route<'a>(document: &'a Value, path: &str) -> &'a Value {
@@ -417,25 +418,40 @@ fn each_namespace_serves_its_share_of_a_host_with_the_same_rules_as_when_it_is_a
     let mut of_newer_namespaces = 0;
     for seed in seeds(100) {
         let (mut shared, mut random) = (shared_gateway(), StdRng::seed_from_u64(seed));
-        let alone = ["shop", "rival", "third"].map(|namespace| {
-            let rules: Vec<_> =
-                matches.choose_multiple(&mut random, 3).map(|(r#type, value)| rule(r#type, value)).collect();
-            let mut own = shared_gateway();
-            for cluster in [&mut shared, &mut own] {
-                add_route(cluster, Kind::HttpRoute, &format!("{namespace}/web"), Some("shop.test"), &rules);
+        let mut alone = ["shop", "rival", "third"].map(|namespace| (namespace, shared_gateway()));
+        // A few matches make it likely that a namespace repeats one with other conditions.
+        let matches: Vec<_> = matches.choose_multiple(&mut random, 5).collect();
+        for n in 0..5 {
+            let (namespace, own) = &mut alone[if n == 0 { 0 } else { random.random_range(0..3) }];
+            let mut random_rule = || {
+                let (r#type, value) = matches.choose(&mut random).unwrap();
+                let mut rule = rule(r#type, value);
+                match random.random_range(0..5) {
+                    0 => rule["matches"][0]["method"] = json!("POST"),
+                    1 => rule["matches"][0]["headers"] = json!([{ "name": "a", "value": "1" }]),
+                    _ => {}
+                }
+                rule
+            };
+            let rules = [(); 3].map(|()| random_rule());
+            for cluster in [&mut shared, own] {
+                add_route(cluster, Kind::HttpRoute, &format!("{namespace}/n{n}"), Some("shop.test"), &rules);
             }
-            (namespace, own.document())
-        });
-        let document = shared.document();
-        for path in paths {
-            let served_by = label(selected_route(&document, path));
+        }
+        let (document, alone) =
+            (shared.document(), alone.map(|(namespace, own)| (namespace, own.document())));
+        let variants = [("GET", None), ("POST", None), ("GET", Some("1")), ("POST", Some("1"))];
+        for request in
+            paths.iter().flat_map(|path| variants.map(|(method, header)| Request { method, path, header }))
+        {
+            let served_by = label(route_for(&document, request));
             for (namespace, own) in
                 alone.iter().filter(|(namespace, _)| served_by.starts_with(&format!("k8s.{namespace}.")))
             {
                 assert_eq!(
                     served_by,
-                    label(selected_route(own, path)),
-                    "seed {seed}, {path}: {}",
+                    label(route_for(own, request)),
+                    "seed {seed}, {request:?}: {}",
                     document["routes"]
                 );
                 of_newer_namespaces += usize::from(*namespace != "shop");
@@ -465,6 +481,29 @@ fn an_expression_takes_only_the_requests_that_a_longer_rule_of_its_namespace_rea
         &[&prefixes, &expressions[2..]].concat(),
     );
     assert_eq!(cluster.routes_of("rival/web").len(), prefixes.len());
+}
+
+#[test]
+fn an_expression_that_is_repeated_with_a_method_keeps_its_policy_beside_another_namespace() {
+    let open = rule("RegularExpression", "/api/.*");
+    let mut for_post = protected(open.clone());
+    for_post["matches"][0]["method"] = json!("POST");
+    for is_open_oldest in [true, false] {
+        let mut cluster = shared_gateway();
+        let mut routes = [
+            ("shop/read", vec![open.clone(), rule("RegularExpression", "/.*")]),
+            ("rival/blog", vec![rule("PathPrefix", "/blog")]),
+            ("shop/write", vec![for_post.clone()]),
+        ];
+        routes.swap(0, usize::from(!is_open_oldest));
+        for (name, rules) in routes {
+            add_route(&mut cluster, Kind::HttpRoute, name, Some("shop.test"), &rules);
+        }
+        let (document, request) =
+            (cluster.document(), Request { method: "POST", path: "/api/1", header: None });
+        assert_eq!(route_for(&document, request)["policies"], json!(["login"]));
+        assert_eq!(cluster.route_condition("shop/write", "Accepted"), "True Accepted");
+    }
 }
 
 #[test]
