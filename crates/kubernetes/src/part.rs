@@ -6,6 +6,7 @@
 
 pub(crate) mod limits;
 pub(crate) mod names;
+pub(crate) mod regex_limit;
 pub(crate) mod values;
 
 mod active;
@@ -14,6 +15,7 @@ mod builder;
 mod cache;
 mod entries;
 mod inherited;
+mod instance_limit;
 mod output;
 mod patch;
 mod rejections;
@@ -28,6 +30,7 @@ pub(crate) use backends::{Backend, PortSelector};
 pub(crate) use builder::PartBuilder;
 pub use cache::TranslationCache;
 pub(crate) use inherited::InheritedSplits;
+pub(crate) use instance_limit::InstanceCount;
 pub use output::Part;
 pub use patch::patch_between;
 pub(crate) use patch::{base_for_patch, patch_between_parts};

@@ -20,7 +20,7 @@ use crate::{
     part::{
         InheritedSplits, Part, PartBuilder, Rejections, ServedEntries, TranslationCache, base_for_patch,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
-        patch_between_parts,
+        patch_between_parts, regex_limit,
     },
     resources::Kind,
     settings::Settings,
@@ -162,6 +162,9 @@ impl<'a> DocumentSync<'a> {
                 continue;
             }
             self.instances.extend(&part.endpoint_sources).await?;
+            if self.relieve_instances(&part).await? {
+                continue;
+            }
             self.check_unreadable_kinds()?;
             let Some((version, size_max)) = self.apply(&part).await? else { continue };
             sender.send_replace(Rc::new(feedback));
@@ -177,6 +180,17 @@ impl<'a> DocumentSync<'a> {
             return Ok(());
         }
         Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
+    }
+
+    /// Leaves out objects if the nodes lack the memory for the instances of `part`. Returns whether it has done so.
+    async fn relieve_instances(&mut self, part: &Part) -> Result<bool, Error> {
+        let Some(counts) = self.instances.take_shortage().await else { return Ok(false) };
+        let active = self.applied.as_ref().map(|applied| &applied.part);
+        let released = self.gateway.rejections.relieve_instances(active, part, &counts);
+        if released.is_empty() {
+            return Ok(false);
+        }
+        self.instances.release(released).await.map(|()| true)
     }
 
     /// Fails if the active part depends on objects that the controller has never been allowed to read, and that are not saved.
@@ -317,6 +331,12 @@ impl<'a> DocumentSync<'a> {
                 return self.read_active_part(part, refusal).await.map(|()| None);
             }
             Err(refusal) => {
+                if refusal
+                    .all_problems()
+                    .any(|own| regex_limit::may_be_reported_at(part, own.entry.as_ref().unwrap_or(&own.path)))
+                {
+                    self.rejections_at_limit().await?;
+                }
                 if !(refusal.is_too_large() && self.rejections_at_limit().await?.shrink(part)) {
                     self.record_refusal(part, &refusal)?;
                 }

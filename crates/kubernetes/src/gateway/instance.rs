@@ -47,7 +47,7 @@ impl<'a> GatewayInstance<'a> {
     ) -> Self {
         let (snapshot, refusal) =
             (builder.snapshot, check_gateway(&object.spec).err().or_else(|| misplaced_annotation(object)));
-        let filter = &object.spec.allowed_listeners.namespaces;
+        let (filter, rejections) = (&object.spec.allowed_listeners.namespaces, builder.rejections);
         let check_set = |set: &Object<ListenerSet>| {
             if filter.from.is_none() || !admits_namespace(snapshot, filter, &object.id, set.namespace()) {
                 return Some(Failure::new(
@@ -59,6 +59,7 @@ impl<'a> GatewayInstance<'a> {
                 .as_ref()
                 .map(|refusal| Failure::new("ParentNotAccepted", &refusal.message))
                 .or_else(|| misplaced_annotation(set))
+                .or_else(|| rejections.check_size(set).err().map(|message| Failure::new("Invalid", message)))
         };
         let sets = snapshot.listener_sets.values().filter(|set| {
             set.spec.parent_ref.target(Kind::Gateway, set.namespace()).as_ref() == Some(&object.id)

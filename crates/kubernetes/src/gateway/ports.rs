@@ -1,5 +1,7 @@
 //! Combines the listeners on one port of a Gateway into a gogate listener.
 
+use std::collections::HashMap;
+
 use gogate_config::spec::{
     ListenerSpec, ListenerTlsSpec, Map, MatchSpec, RouteSpec, ServerNameSpec, StreamShareSpec,
 };
@@ -11,7 +13,7 @@ use super::{
 };
 use crate::{
     part::{PartBuilder, names::entry_name, values::fixed_response},
-    resources::{Kind, QualifiedName, object::Object, routes::Route},
+    resources::{Kind, ObjectId, QualifiedName, object::Object, routes::Route},
     status::Failure,
 };
 
@@ -107,7 +109,7 @@ impl<'a> Port<'a> {
             });
         }
         if matches!(default.protocol, Some(Protocol::Http | Protocol::Https)) {
-            self.add_fallback_routes(builder);
+            self.add_fallback_routes(builder, listeners);
         } else {
             let protocol = match default.protocol {
                 Some(Protocol::TlsPassthrough) => "tls_passthrough",
@@ -131,20 +133,34 @@ impl<'a> Port<'a> {
                         ..ServerNameSpec::default()
                     }
                 };
-                spec.server_names.entry(listener.spec.hostname.clone()).or_insert(entry);
+                let host = &listener.spec.hostname;
+                if !spec.server_names.contains_key(host) {
+                    attribute_to_listener_set(builder, Some(listener.owner));
+                    builder.claim_server_name(&self.listener_name, host);
+                    spec.server_names.insert(host.clone(), entry);
+                }
             }
             spec.server_names.shift_remove("");
         }
+        builder.clear_owner();
         builder.add_listener(self.listener_name, spec);
     }
 
     /// Responds with 404 where a request would otherwise reach the routes of a less specific listener, and where
     /// no route matches. gogate would sometimes respond with 405 or 421 then, but the Gateway API requires 404.
-    fn add_fallback_routes(&self, builder: &mut PartBuilder<'_>) {
+    fn add_fallback_routes(&self, builder: &mut PartBuilder<'_>, listeners: &[&ResolvedListener<'_>]) {
+        let owners: HashMap<_, _> = listeners
+            .iter()
+            .rev()
+            .map(|listener| (listener.spec.hostname.as_str(), listener.owner))
+            .collect();
         let is_nested = |host: &&str| self.hostnames.iter().any(|other| other != host && covers(other, host));
         for host in self.hostnames.iter().copied().filter(is_nested).chain([""]) {
+            let owner = owners.get(host).copied().filter(|_| !host.is_empty());
+            let label = attribute_to_listener_set(builder, owner)
+                .map_or("not-found".into(), |set| format!("{set}/not-found"));
             let route = RouteSpec {
-                name: Some(entry_name("not-found", &(&self.listener_name, host))),
+                name: Some(entry_name(&label, &(&self.listener_name, host))),
                 ..self.place_route(fixed_response(404), host, MatchSpec::default(), PathRank::Prefix(0))
             };
             // The gateway refuses this route only if another route already matches all of its requests.
@@ -172,6 +188,18 @@ impl<'a> Port<'a> {
             ..route
         }
     }
+}
+
+/// Attributes the next entries to `owner` if it is a ListenerSet, and returns its name then. The entries of a Gateway have no owner,
+/// because all its routes depend on them, so that no limit may remove them.
+fn attribute_to_listener_set<'a>(
+    builder: &mut PartBuilder<'a>,
+    owner: Option<&ObjectId>,
+) -> Option<&'a QualifiedName> {
+    builder.clear_owner();
+    let set = builder.snapshot.listener_sets.get(&owner.filter(|id| id.kind == Kind::ListenerSet)?.name)?;
+    builder.set_owner(set);
+    Some(&set.id.name)
 }
 
 /// Returns whether the listener with the host name `other` receives the requests for `host` in place of the listener with the name `own`.

@@ -8,7 +8,7 @@ use std::{
 use gogate_config::spec::Credential;
 
 use super::{
-    names::{entry_name, label_prefix_of},
+    names::{entry_name, identifying_label, label_prefix_of},
     output::Part,
     served::ServedEntries,
 };
@@ -75,7 +75,7 @@ impl ActiveDocument {
 }
 
 fn names_with_label<'a>(names: &'a BTreeSet<String>, label: &str) -> Vec<&'a String> {
-    let example = entry_name(label, &());
+    let example = entry_name(&identifying_label(label), &());
     label_prefix_of(&example).map(|prefix| versions(names, prefix, example.len())).unwrap_or_default()
 }
 

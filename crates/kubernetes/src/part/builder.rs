@@ -11,7 +11,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 use super::{
     cache::TranslationCache,
     names::{entry_name, protection_marker},
-    output::{OwnedRoute, Part, StreamOwner},
+    output::{OwnedRoute, Part, ServerNameClaim},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
     values::fixed_response,
@@ -112,7 +112,7 @@ impl<'a> PartBuilder<'a> {
     /// Attributes the entry for a server name of a listener to the current owner.
     pub fn claim_server_name(&mut self, listener: &str, server_name: &str) {
         let (listener, server_name) = (listener.to_owned(), server_name.to_owned());
-        self.part.stream_owners.extend(self.owner.clone().map(|owner| StreamOwner {
+        self.part.server_name_claims.extend(self.owner.clone().map(|owner| ServerNameClaim {
             listener,
             server_name,
             owner,

@@ -130,14 +130,7 @@ impl<'a> RouteQuota<'a> {
         routes: usize,
         rejections: &Rejections,
     ) -> Result<(), String> {
-        if rejections.is_oversized(object) {
-            return Err(format!(
-                "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, or the gateway's memory, and the objects that \
-                 are already served take precedence; undo this object's growth, remove unused hosts and paths, or ask the gateway's operator",
-                Size::PART_MAX.bytes >> 20,
-                Size::PART_MAX.references
-            ));
-        }
+        rejections.check_size(object)?;
         let used = self.0.entry(object.namespace()).or_default();
         if *used + routes > NAMESPACE_ROUTES_MAX {
             return Err(format!(
@@ -151,6 +144,19 @@ impl<'a> RouteQuota<'a> {
 }
 
 impl Rejections {
+    /// Returns the message for the owner of an object that does not fit into the part.
+    pub(crate) fn check_size<S>(&self, object: &Object<S>) -> Result<(), String> {
+        if !self.is_oversized(object) {
+            return Ok(());
+        }
+        Err(format!(
+            "the routes of all objects exceed the limit of {} MiB or of {} uses of Secrets, or the gateway's memory, and the objects that \
+             are already served take precedence; undo this object's growth, remove unused hosts and paths, or ask the gateway's operator",
+            Size::PART_MAX.bytes >> 20,
+            Size::PART_MAX.references
+        ))
+    }
+
     /// Rejects the secrets beyond `limit`, beginning with the new secrets of the newest objects. Returns whether there were any.
     pub(crate) fn record_excess_secrets(&mut self, part: &Part, limit: usize) -> bool {
         if part.secret_owners.len() <= limit {
@@ -200,6 +206,9 @@ impl Rejections {
     /// A large patch loses its new objects first, then its edited ones, and never unchanged ones. A small patch shows that the nodes
     /// are full. It loses the new objects of the namespaces that are large or have already lost others. Otherwise it displaces the newest
     /// large objects, which happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
+    ///
+    /// A patch contains every changed listener as a whole. If server names make up most of the patch, only their objects are left out,
+    /// and in a lasting shortage also unchanged ones.
     pub(crate) fn relieve_memory(
         &mut self,
         active: &Part,
@@ -214,6 +223,10 @@ impl Rejections {
         // One object can also change the routes of others.
         let mut changed = patched_bytes_by_owner(part, patch);
         changed.retain(|owner, _| !growth_of(owner).is_served() || !revisions.contains(&owner.revision));
+        let resent = resent_bytes_by_owner(part, patch);
+        for (owner, bytes) in resent.iter().filter(|(owner, _)| growth_of(owner) != Growth::None) {
+            *changed.entry(owner).or_default() += bytes;
+        }
         let mut new = changed.clone();
         new.retain(|owner, _| !growth_of(owner).is_served());
         let patch_bytes = Size::of_document(&patch["set"]).bytes;
@@ -235,6 +248,10 @@ impl Rejections {
         });
         if self.reject_larger_half(new) {
             return true;
+        }
+        if resent.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes.max(patch_bytes / 2) {
+            changed.retain(|owner, _| resent.contains_key(owner));
+            return self.reject_larger_half(changed) || is_lasting && self.reject_larger_half(resent);
         }
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
             return self.reject_larger_half(changed);
@@ -325,6 +342,33 @@ fn patched_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Own
     by_owner
 }
 
+/// Returns the size of each object's server names in the listeners that `patch` sets.
+fn resent_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Owner, usize> {
+    let mut by_owner = BTreeMap::new();
+    for (owner, listener, host) in server_name_owners(part) {
+        if let Some(entry) = patch["set"]["listeners"][listener]["server_names"].get(host) {
+            *by_owner.entry(owner).or_default() += Size::of_json(entry, host.len()).bytes;
+        }
+    }
+    by_owner
+}
+
+/// Returns the oldest object that has a route or an entry for each pair of listener and host.
+fn server_name_owners(part: &Part) -> Vec<(&Owner, &str, &str)> {
+    let mut names: Vec<_> =
+        part.server_name_claims.iter().map(|own| (&*own.owner, &*own.listener, &*own.server_name)).collect();
+    for OwnedRoute { spec, owner } in part.routes.iter().map(|route| &**route) {
+        let host = spec.r#match.as_ref().and_then(|conditions| conditions.host.as_deref());
+        if let Some((owner, host)) = owner.as_deref().zip(host) {
+            names.extend(spec.listeners.iter().map(|listener| (owner, listener.as_str(), host)));
+        }
+    }
+    names.sort_unstable();
+    let mut seen = HashSet::new();
+    names.retain(|&(_, listener, host)| seen.insert((listener, host)));
+    names
+}
+
 /// The capacity that one object needs.
 #[derive(Clone, Copy)]
 struct Claim<'a> {
@@ -364,7 +408,6 @@ fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, S
     let spec = &part.document;
     // Each item has the owner, and a path to an entry of the JSON document.
     let mut entries: Vec<(&Owner, [&str; 2])> = Vec::new();
-    let mut server_names: Vec<(&Owner, &str, &str)> = Vec::new();
     let mut sizes = BTreeMap::<_, Size>::new();
     let mut add = |owner, size| {
         let sum = sizes.entry(owner).or_default();
@@ -382,17 +425,11 @@ fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, S
             entries.push((owner, ["policies", name]));
             entries.extend(budget.map(|name| (owner, ["budgets", name])));
         }
-        if let Some(host) = route.r#match.as_ref().and_then(|conditions| conditions.host.as_deref()) {
-            server_names.extend(route.listeners.iter().map(|listener| (owner, listener.as_str(), host)));
-        }
     }
-    server_names
-        .extend(part.stream_owners.iter().map(|own| (&*own.owner, &*own.listener, &*own.server_name)));
-    server_names.sort_unstable();
-    let mut counted_names = HashSet::new();
-    for (owner, listener, host) in server_names {
-        let entry = spec.listeners.get(listener).and_then(|own| own.server_names.get(host));
-        let Some(entry) = entry.filter(|_| counted_names.insert((listener, host))) else { continue };
+    for (owner, listener, host) in server_name_owners(part) {
+        let Some(entry) = spec.listeners.get(listener).and_then(|own| own.server_names.get(host)) else {
+            continue;
+        };
         add(owner, Size::of_json(&document["listeners"][listener]["server_names"][host], host.len()));
         entries.extend(entry.certificates.iter().map(|name| (owner, ["certificates", name.as_str()])));
         let services = entry.service.iter().chain(entry.split.iter().flat_map(|share| &share.service));

@@ -25,6 +25,16 @@ pub(crate) fn entry_name(label: &str, content: &impl Debug) -> String {
     format!("{PREFIX}{readable}.{}", short_hash(&(label, content)))
 }
 
+/// Shortens a label that [`entry_name`] would truncate, so that the name of a secret still identifies its source.
+pub(crate) fn identifying_label(label: &str) -> String {
+    if label.len() < LABEL_BYTES_MAX {
+        return label.to_owned();
+    }
+    let hash = short_hash(&label);
+    let beginning: String = label.chars().take(LABEL_BYTES_MAX - hash.len() - 2).collect();
+    format!("{beginning}/{hash}")
+}
+
 /// Returns another name with the label of the generated `name`.
 pub(crate) fn derived_name(name: &str, purpose: &str) -> String {
     let (labelled, hash) = name.rsplit_once('.').unwrap_or((name, ""));

@@ -29,8 +29,8 @@ pub struct Part {
     pub(crate) secret_owners: BTreeMap<String, Option<Arc<Owner>>>,
     /// The stored secrets that hold a certificate and its key. An earlier version that stays in use is not among `secrets`.
     pub(crate) key_pairs: BTreeSet<String>,
-    /// The entries that TLSRoutes, TCPRoutes and UDPRoutes have added to their listeners.
-    pub(crate) stream_owners: Vec<StreamOwner>,
+    /// The entries that ListenerSets, TLSRoutes, TCPRoutes and UDPRoutes have added to their listeners.
+    pub(crate) server_name_claims: Vec<ServerNameClaim>,
 }
 
 impl Part {
@@ -49,6 +49,12 @@ impl Part {
             && self.document == other.document
     }
 
+    /// Returns the route at a key path of the document, such as `routes[3].match`, and the rest of that path.
+    pub(super) fn route_at<'p>(&self, path: &'p str) -> Option<(&RouteSpec, &'p str)> {
+        let (index, key) = path.strip_prefix("routes[")?.split_once(']')?;
+        Some((&self.routes.get(index.parse::<usize>().ok()?)?.spec, key))
+    }
+
     pub(crate) fn copy_routes(&self) -> Vec<RouteSpec> {
         self.routes.iter().map(|route| route.spec.clone()).collect()
     }
@@ -62,9 +68,9 @@ pub(crate) struct OwnedRoute {
     pub owner: Option<Arc<Owner>>,
 }
 
-/// The route that receives the streams for one server name of a listener.
+/// The object that has added the entry for one server name to a listener.
 #[derive(Clone, PartialEq)]
-pub(crate) struct StreamOwner {
+pub(crate) struct ServerNameClaim {
     pub listener: String,
     pub server_name: String,
     pub owner: Arc<Owner>,

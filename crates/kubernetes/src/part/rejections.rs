@@ -5,12 +5,9 @@ use std::{
     hash::{BuildHasher, RandomState},
 };
 
-use gogate_config::{
-    path_regex::{self, Automaton},
-    spec::{DocumentSpec, RouteSpec, ServiceSpec},
-};
+use gogate_config::spec::{DocumentSpec, RouteSpec, ServiceSpec};
 
-use super::{active::ActiveDocument, output::Part};
+use super::{active::ActiveDocument, output::Part, regex_limit};
 use crate::resources::{
     ObjectId,
     object::{Object, Owner},
@@ -29,6 +26,8 @@ pub struct Rejections {
     oversized: HashSet<u64>,
     /// The namespaces of those objects.
     pub(super) oversized_namespaces: HashSet<String>,
+    /// Whether the regular expressions of a host have exceeded the gateway's limit.
+    has_excess_expressions: bool,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
@@ -88,13 +87,12 @@ impl Rejections {
             "" => problem.to_owned(),
             key => format!("{key}: {problem}"),
         };
-        if let Some((index, key)) = path.strip_prefix("routes[").and_then(|rest| rest.split_once(']')) {
-            let Some(route) = index.parse().ok().and_then(|index: usize| part.routes.get(index)) else {
-                return false;
-            };
-            let route = &route.spec;
-            let oversized = if key.is_empty() { routes_beyond_regex_limit(part, route) } else { Vec::new() };
+        if let Some((route, key)) = part.route_at(path) {
+            let served = self.active.served_entries.as_ref();
+            let oversized =
+                if key.is_empty() { regex_limit::excess_routes(part, route, served) } else { Vec::new() };
             if !oversized.is_empty() {
+                self.has_excess_expressions = true;
                 for route in oversized {
                     self.record_route(route, describe(key), Cause::Match);
                 }
@@ -160,7 +158,7 @@ impl Rejections {
     }
 
     pub(crate) fn has_oversized_objects(&self) -> bool {
-        !self.oversized.is_empty()
+        !self.oversized.is_empty() || self.has_excess_expressions
     }
 
     pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {
@@ -251,43 +249,6 @@ impl Rejections {
             .find(applies)
             .map_or(Ok(()), |rejected| Err(rejected.reason.clone()))
     }
-}
-
-/// If the regular expressions of a host are too large together, the gateway reports only the host's last route.
-/// Returns all routes that do not fit, because removing one route per attempt could take hundreds of attempts. The routes of older
-/// objects take precedence.
-fn routes_beyond_regex_limit<'a>(part: &'a Part, refused: &RouteSpec) -> Vec<&'a RouteSpec> {
-    let Some(own) = &refused.r#match else { return Vec::new() };
-    let regex_of_host = |route: &'a RouteSpec| {
-        let conditions = route
-            .r#match
-            .as_ref()
-            .filter(|other| other.host == own.host && other.one_level == own.one_level)?;
-        Some((route, conditions.path_regex.as_deref()?))
-    };
-    let mut of_host: Vec<_> =
-        part.routes.iter().filter_map(|route| Some((&route.owner, regex_of_host(&route.spec)?))).collect();
-    if of_host.last().is_none_or(|(_, (last, _))| *last != refused) {
-        return Vec::new();
-    }
-    of_host.sort_by_key(|(owner, _)| *owner);
-    let (mut routes, regexes): (Vec<_>, Vec<_>) = of_host.into_iter().map(|(_, entry)| entry).unzip();
-    // Invalid expressions are reported separately, and take no space.
-    let valid: Vec<_> =
-        regexes.into_iter().map(|regex| path_regex::check(regex).is_ok().then_some(regex)).collect();
-    let fit = |count: &usize| {
-        let mut seen = HashSet::new();
-        Automaton::of(
-            &valid[..*count]
-                .iter()
-                .flatten()
-                .copied()
-                .filter(|regex| seen.insert(*regex))
-                .collect::<Vec<_>>(),
-        )
-        .is_ok()
-    };
-    routes.split_off(Vec::from_iter(1..=valid.len()).partition_point(fit))
 }
 
 fn entry_names(document: &DocumentSpec) -> impl Iterator<Item = &str> {

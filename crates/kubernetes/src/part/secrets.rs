@@ -12,7 +12,7 @@ use gogate_config::{
     spec::{AcmeSpec, CertificateSpec, Credential},
 };
 
-use super::builder::PartBuilder;
+use super::{builder::PartBuilder, names::identifying_label};
 use crate::resources::{
     Kind, ObjectId, QualifiedName,
     object::{Object, Owner},
@@ -54,7 +54,8 @@ impl<'a> PartBuilder<'a> {
         let id = &source.id;
         parse_secret_value(value.as_bytes()).map_err(|problem| format!("{id}: {}", problem.problem))?;
         // The UID salts the hash, so that the name does not help to guess a password.
-        let name = self.accepted_name(label, &(&source.uid, sha256_hex(value.as_bytes())))?;
+        let name =
+            self.accepted_name(&identifying_label(label), &(&source.uid, sha256_hex(value.as_bytes())))?;
         self.record_secret_owner(&name, self.owner.clone());
         if self.rejections.is_deferred(&name) {
             return Err(DEFERRED_SECRET.into());

@@ -31,21 +31,32 @@ impl Growth {
     }
 }
 
-/// The sizes of the active part's routes by label, and the server names of its listeners.
+/// The sizes of the active part's routes by label, the server names of its listeners, and its regular expressions.
 #[derive(Default)]
 pub(crate) struct ServedEntries {
     bytes_by_label: HashMap<String, usize>,
     server_names: HashSet<String>,
+    /// Each `path_regex` with its host, which is empty for a route without a host.
+    expressions: HashSet<(String, String)>,
 }
 
 impl ServedEntries {
     pub fn of(active: &Value) -> Self {
         let listeners = active["listeners"].as_object().into_iter().flat_map(|all| all.values());
         let server_names = listeners.filter_map(|listener| listener["server_names"].as_object());
+        let expression = |route: &Value| {
+            let host = route["match"]["host"].as_str().unwrap_or_default();
+            Some((host.to_owned(), route["match"]["path_regex"].as_str()?.to_owned()))
+        };
         Self {
+            expressions: items(&active["routes"]).filter_map(expression).collect(),
             bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
+    }
+
+    pub(super) fn has_expression(&self, host: Option<&str>, regex: &str) -> bool {
+        self.expressions.contains(&(host.unwrap_or_default().to_owned(), regex.to_owned()))
     }
 
     /// Returns the growth of each object that has entries in `part`. `document` is the JSON of that part.
@@ -55,14 +66,13 @@ impl ServedEntries {
         let routes = by_label.into_iter().map(|((owner, label), bytes)| {
             (owner, bytes, self.bytes_by_label.get(label).copied().unwrap_or(0))
         });
-        let streams = part.stream_owners.iter().map(|stream| {
-            let bytes = document["listeners"][&stream.listener]["server_names"][&stream.server_name]
-                .to_string()
-                .len();
-            (&*stream.owner, bytes, if self.server_names.contains(&stream.server_name) { bytes } else { 0 })
+        let server_names = part.server_name_claims.iter().map(|claim| {
+            let bytes =
+                document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len();
+            (&*claim.owner, bytes, if self.server_names.contains(&claim.server_name) { bytes } else { 0 })
         });
         let mut totals = HashMap::<&Owner, (usize, usize)>::new();
-        for (owner, bytes, active_bytes) in routes.chain(streams) {
+        for (owner, bytes, active_bytes) in routes.chain(server_names) {
             let (new, active) = totals.entry(owner).or_default();
             *new += bytes;
             *active += active_bytes;

@@ -70,14 +70,14 @@ impl PartBuilder<'_> {
             assumed_outages,
             secret_owners,
             key_pairs,
-            stream_owners,
+            server_name_claims,
         } = &**remainder;
         let own = &mut self.part;
         own.document.budgets.extend(document.budgets.clone());
         own.document.certificates.extend(document.certificates.clone());
         own.secrets.extend(secrets.clone());
         own.key_pairs.extend(key_pairs.iter().cloned());
-        own.stream_owners.extend_from_slice(stream_owners);
+        own.server_name_claims.extend_from_slice(server_name_claims);
         own.referenced.extend(referenced.iter().cloned());
         own.assumed_outages.extend(assumed_outages.clone());
         for (name, owner) in secret_owners {

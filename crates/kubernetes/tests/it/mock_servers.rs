@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use gogate_config::path_regex::Automaton;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
@@ -38,6 +39,12 @@ pub struct MockState {
     pub reserved_secrets: usize,
     /// The number of routes in one write beyond which the gateway lacks memory. With this limit, patches are accepted too.
     pub routes_per_write_max: Option<usize>,
+    /// Whether a part is refused if its regular expressions are too large together.
+    pub checks_expressions: bool,
+    /// The number of server names in one write beyond which the gateway lacks memory.
+    pub server_names_per_write_max: Option<usize>,
+    /// The total number of instances beyond which the gateway lacks memory.
+    pub instances_max: Option<usize>,
     /// The messages of the events, each after the name of its object.
     pub events: Vec<String>,
     /// The lines that the controllers have logged.
@@ -190,6 +197,20 @@ impl MockState {
         }
     }
 
+    fn lacks_memory_for(&self, path: &str, written: &Value) -> bool {
+        let count = |list: &Value| list.as_array().map_or(0, Vec::len);
+        let listeners = written["listeners"].as_object().into_iter().flat_map(|all| all.values());
+        let server_names = listeners.filter_map(|own| own["server_names"].as_object()).flatten().count();
+        let of_others = self.instances.iter().filter(|(name, _)| !path.contains(*name)).map(|(_, set)| set);
+        let instances = of_others.chain([&written["instances"]]).map(count).sum();
+        let limits = [
+            (self.routes_per_write_max, count(&written["routes"])),
+            (self.server_names_per_write_max, server_names),
+            (self.instances_max, instances),
+        ];
+        limits.into_iter().any(|(limit, used)| limit.is_some_and(|limit| used > limit))
+    }
+
     fn respond_as_gateway(&mut self, method: &str, path: &str, query: &str, body: Value) -> (u16, Value) {
         if let Some(name) = path.strip_prefix("/v1/secrets/") {
             let reserved = if query.contains("keep_free") { 0 } else { self.reserved_secrets };
@@ -206,17 +227,14 @@ impl MockState {
             return (200, json!({}));
         }
         let written = if method == "PATCH" { &body["set"] } else { &body };
-        match (self.routes_per_write_max, written["routes"].as_array()) {
-            (Some(limit), Some(routes)) if routes.len() > limit => {
-                return (
-                    503,
-                    json!({ "refusals": [{ "path": "", "problem": "not enough memory", "code": "out-of-memory" }] }),
-                );
-            }
-            (Some(_), _) if method == "PATCH" => {
-                return self.respond_as_gateway("PUT", path, query, written.clone());
-            }
-            _ => {}
+        if self.lacks_memory_for(path, written) {
+            return (
+                503,
+                json!({ "refusals": [{ "path": "", "problem": "not enough memory", "code": "out-of-memory" }] }),
+            );
+        }
+        if method == "PATCH" && self.routes_per_write_max.is_some() {
+            return self.respond_as_gateway("PUT", path, query, written.clone());
         }
         match (method, path) {
             ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),
@@ -230,6 +248,13 @@ impl MockState {
             }
             ("GET", _) => self.parts.last().map_or((404, json!({})), |part| (200, part.clone())),
             ("PUT" | "DELETE", "/v1/config/parts/kubernetes") => {
+                if let Some(index) =
+                    self.checks_expressions.then(|| last_of_too_many_expressions(&body)).flatten()
+                {
+                    let problem =
+                        json!({ "path": format!("routes[{index}]"), "problem": "too large together" });
+                    return (422, json!({ "problems": [problem] }));
+                }
                 self.parts.push(body);
                 self.version += 1;
                 (200, json!({ "version": self.version, "changed": true }))
@@ -242,6 +267,14 @@ impl MockState {
             _ => (412, json!({})),
         }
     }
+}
+
+/// Returns the index of the last route with an expression if the expressions are too large together. All routes must have one host.
+fn last_of_too_many_expressions(part: &Value) -> Option<usize> {
+    let regexes = part["routes"].as_array()?.iter().map(|route| route["match"]["path_regex"].as_str());
+    let (indexes, regexes): (Vec<_>, Vec<_>) =
+        regexes.enumerate().filter_map(|(index, regex)| Some((index, regex?))).unzip();
+    Automaton::of(&regexes).err().and(indexes.last().copied())
 }
 
 /// Returns the whole document, in which each entry names its part.

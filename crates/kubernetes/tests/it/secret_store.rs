@@ -136,19 +136,25 @@ fn routes_do_not_wait_for_many_new_secrets_and_no_host_loses_its_certificate_in_
 
 #[test]
 fn a_restart_keeps_the_last_valid_certificate_of_an_invalid_secret() {
-    let servers = servers_with_sites(1);
-    let controller = servers.start_controller();
-    servers.wait_until(|state| !state.parts.is_empty());
-    drop(controller);
-    servers.update(|state| {
-        state.objects.get_mut("secrets").unwrap()[0]["stringData"]["tls.key"] = json!("typo");
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, 0, "the previous certificate is served"));
-    servers.update(|state| {
-        assert!(certificate_of(&state.parts[0], 0).is_string());
-        assert_eq!((&state.parts[0], state.secrets.len()), (state.parts.last().unwrap(), 1));
-    });
+    for name in ["tls".to_owned(), "long-".repeat(30) + "tls"] {
+        let servers = servers_with_sites(1);
+        servers.update(|state| {
+            state.objects.get_mut("secrets").unwrap()[0]["metadata"]["name"] = json!(name);
+            state.objects.get_mut("ingresses").unwrap()[0]["spec"]["tls"][0]["secretName"] = json!(name);
+        });
+        let controller = servers.start_controller();
+        servers.wait_until(|state| !state.parts.is_empty());
+        drop(controller);
+        servers.update(|state| {
+            state.objects.get_mut("secrets").unwrap()[0]["stringData"]["tls.key"] = json!("typo");
+        });
+        let _controller = servers.start_controller();
+        servers.wait_until(|state| has_event(state, 0, "the previous certificate is served"));
+        servers.update(|state| {
+            assert!(certificate_of(&state.parts[0], 0).is_string());
+            assert_eq!((&state.parts[0], state.secrets.len()), (state.parts.last().unwrap(), 1));
+        });
+    }
 }
 
 #[test]

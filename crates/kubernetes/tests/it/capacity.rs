@@ -1,0 +1,161 @@
+//! A namespace that exceeds the gateway's capacity with any kind of object loses its own objects, and no others.
+
+use serde_json::{Value, json};
+
+use crate::{
+    harness::is_named_after,
+    ingress::fixture::manifest,
+    mock_servers::{MockServers, MockState},
+};
+
+/// Adds an object that is newer than all earlier objects.
+fn add(state: &mut MockState, kind: &'static str, name: &str, mut object: Value) {
+    let (namespace, name) = name.split_once('/').unwrap();
+    let year = 2000 + state.objects.values().flatten().count();
+    for (key, value) in
+        [("namespace", namespace), ("name", name), ("creationTimestamp", &format!("{year}-01-01T00:00:00Z"))]
+    {
+        object["metadata"][key] = json!(value);
+    }
+    state.objects.entry(kind).or_default().push(object);
+}
+
+/// Returns servers on which the namespaces `saas` and `shop` each have the Gateway `edge` and the Service `web`.
+fn servers_with_two_teams() -> MockServers {
+    let servers = MockServers::start();
+    servers.update(|state| {
+        add(
+            state,
+            "gatewayclasses",
+            "/gogate",
+            json!({ "spec": { "controllerName": "gogate.dev/gateway-controller" } }),
+        );
+        for team in ["saas", "shop"] {
+            let listeners = json!([
+                { "name": "web", "protocol": "HTTP", "port": 80 },
+                { "name": "tls", "protocol": "TLS", "port": 443, "tls": { "mode": "Passthrough" } },
+            ]);
+            let sets = json!({ "namespaces": { "from": "Same" } });
+            let gateway =
+                json!({ "gatewayClassName": "gogate", "listeners": listeners, "allowedListeners": sets });
+            add(state, "gateways", &format!("{team}/edge"), json!({ "spec": gateway }));
+            add(state, "services", &format!("{team}/web"), json!({ "spec": { "ports": [{ "port": 80 }] } }));
+        }
+    });
+    servers
+}
+
+fn route(hosts: &[String], regexes: &[String]) -> Value {
+    let matches =
+        regexes.iter().map(|regex| json!({ "path": { "type": "RegularExpression", "value": regex } }));
+    let rule = json!({ "matches": Vec::from_iter(matches), "backendRefs": [{ "name": "web", "port": 80 }] });
+    json!({ "spec": { "parentRefs": [{ "name": "edge" }], "hostnames": hosts, "rules": [rule] } })
+}
+
+fn serves(part: &Value, object: &str) -> bool {
+    part["routes"].as_array().into_iter().flatten().any(|route| is_named_after(&route["name"], object))
+}
+
+fn customer_hosts(group: usize, count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("customer-{number}.group-{group}.{}.test", "x".repeat(60))).collect()
+}
+
+/// Checks that the first part has the shop's route, which is newer than the SaaS team's objects, and only some of the customers.
+fn assert_only_customers_are_left_out(servers: &MockServers, customers: usize) {
+    servers.update(|state| {
+        add(state, "httproutes", "shop/web", route(&[], &[]));
+        (state.server_names_per_write_max, state.routes_per_write_max) =
+            (Some(customers * 3 / 4), Some(usize::MAX));
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    let part = servers.update(|state| state.parts[0].clone());
+    assert!(serves(&part, "shop/web"));
+    let served = part["listeners"].to_string().matches("customer-").count();
+    assert!((1..customers).contains(&served), "{served} customers");
+}
+
+#[test]
+fn tls_routes_for_which_the_nodes_lack_memory_hold_up_no_other_route() {
+    let servers = servers_with_two_teams();
+    servers.update(|state| {
+        for group in 0..4 {
+            add(state, "tlsroutes", &format!("saas/n{group}"), route(&customer_hosts(group, 250), &[]));
+        }
+    });
+    assert_only_customers_are_left_out(&servers, 1000);
+}
+
+#[test]
+fn listener_sets_for_which_the_nodes_lack_memory_hold_up_no_other_route() {
+    let servers = servers_with_two_teams();
+    servers.update(|state| {
+        for group in 0..10 {
+            let listener = |(number, host)| {
+                json!({ "name": format!("l{number}"), "protocol": "TLS", "port": 443, "hostname": host, "tls": { "mode": "Passthrough" } })
+            };
+            let listeners: Vec<_> = customer_hosts(group, 60).into_iter().enumerate().map(listener).collect();
+            let spec = json!({ "parentRef": { "name": "edge" }, "listeners": listeners });
+            add(state, "listenersets", &format!("saas/n{group}"), json!({ "spec": spec }));
+        }
+    });
+    assert_only_customers_are_left_out(&servers, 600);
+}
+
+#[test]
+fn the_new_expressions_of_an_older_route_displace_no_served_expression() {
+    let servers = servers_with_two_teams();
+    servers.update(|state| {
+        state.checks_expressions = true;
+        add(state, "httproutes", "saas/web", route(&[], &[]));
+        add(state, "httproutes", "shop/web", route(&[], &["/items/[0-9]+".into()]));
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        let large: Vec<_> = (0..200).map(|number| format!("/{number}([a-z]{{1,60}}/){{1,30}}")).collect();
+        state.objects.get_mut("httproutes").unwrap()[0]["spec"] = route(&[], &large)["spec"].clone();
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().unwrap().to_string().contains("{1,60}"));
+    servers.update(|state| {
+        assert!(state.parts.iter().all(|part| serves(part, "shop/web")));
+        assert!(state.parts.last().unwrap().to_string().matches("{1,60}").count() < 200);
+    });
+}
+
+#[test]
+fn the_copied_endpoints_of_sticky_ingresses_leave_memory_for_other_namespaces() {
+    let servers = servers_with_two_teams();
+    servers.update(|state| {
+        state.instances_max = Some(1500);
+        let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
+        let class = json!({ "metadata": { "annotations": annotations }, "spec": { "controller": "gogate.dev/ingress-controller" } });
+        add(state, "ingressclasses", "/gogate", class);
+        for team in ["saas", "shop"] {
+            let endpoints = (1..=100).map(|pod| json!({ "addresses": [format!("192.0.2.{pod}")] }));
+            let metadata = json!({ "labels": { "kubernetes.io/service-name": "web" } });
+            let slice = json!({ "metadata": metadata, "ports": [{ "port": 80 }], "endpoints": Vec::from_iter(endpoints) });
+            add(state, "endpointslices", &format!("{team}/web"), slice);
+        }
+        for number in 0..20 {
+            let mut ingress = manifest(&format!("Prefix n{number}.saas.test/ web"), &[]);
+            ingress["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/affinity": "cookie" });
+            add(state, "ingresses", &format!("saas/n{number}"), ingress);
+        }
+        add(state, "httproutes", "shop/web", route(&[], &[]));
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        let has_pods = |name: &String| state.instances.get(name).is_some_and(|set| set[99].is_object());
+        let services = state.parts.last().and_then(|part| part["services"].as_object());
+        services.is_some_and(|services| services.keys().all(has_pods))
+            && state
+                .events
+                .iter()
+                .any(|event| event.starts_with("\"n19\"") && event.contains("the gateway's memory"))
+    });
+    let part = servers.update(|state| state.parts.last().unwrap().clone());
+    assert!(serves(&part, "shop/web") && part.to_string().contains("n0.saas.test"));
+}
