@@ -76,6 +76,8 @@ pub(super) struct DocumentSync<'a> {
     applied: Option<AppliedPart>,
     /// Whether the active part has been read during this synchronization.
     has_read_part: bool,
+    /// Whether objects were left out during this synchronization because of their instances.
+    has_relieved_instances: bool,
     lacks_memory_since: Option<Instant>,
     cache: TranslationCache,
     /// Read once per term, and only if some TCPRoutes or UDPRoutes may not be read.
@@ -104,6 +106,7 @@ impl<'a> DocumentSync<'a> {
             gateway: GatewayState::default(),
             applied: None,
             has_read_part: false,
+            has_relieved_instances: false,
             lacks_memory_since: None,
             cache: TranslationCache::default(),
             inherited: None,
@@ -150,7 +153,7 @@ impl<'a> DocumentSync<'a> {
         } else if self.inherited.is_none() {
             self.inherited = Some(self.admin.stream_splits().await?);
         }
-        self.has_read_part = false;
+        (self.has_read_part, self.has_relieved_instances) = (false, false);
         for _ in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
             let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
@@ -190,6 +193,7 @@ impl<'a> DocumentSync<'a> {
         if released.is_empty() {
             return Ok(false);
         }
+        self.has_relieved_instances = true;
         self.instances.release(released).await.map(|()| true)
     }
 
@@ -346,6 +350,7 @@ impl<'a> DocumentSync<'a> {
         };
         self.lacks_memory_since = None;
         if self.gateway.rejections.has_oversized_objects()
+            && !self.has_relieved_instances
             && applied.as_ref().is_some_and(|old| routes < old.part.routes.len())
         {
             // The removed routes may have made room for the objects that were left out.

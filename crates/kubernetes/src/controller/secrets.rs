@@ -16,7 +16,7 @@ use std::{
 
 use futures_util::future::join_all;
 use gogate_client::Error;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
 use super::{
@@ -41,6 +41,9 @@ const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 /// The space that only renewals may use.
 const RENEWAL_RESERVE_BYTES: usize = 256 << 10;
 
+/// The pause before a secret for which the nodes have lacked the memory is submitted again.
+const LACK_OF_MEMORY_DELAY: Duration = Duration::from_secs(5);
+
 struct NewSecret {
     name: String,
     value: String,
@@ -64,6 +67,8 @@ pub(super) struct SecretSync<'a> {
     awaiting_space: BTreeSet<String>,
     /// Whether a secret was deleted since `awaiting_space` was last submitted.
     has_deleted: bool,
+    /// The time at which the secrets for which the nodes have lacked the memory are submitted again, and their names.
+    awaiting_memory: Option<(Instant, Vec<String>)>,
 }
 
 impl<'a> SecretSync<'a> {
@@ -77,6 +82,7 @@ impl<'a> SecretSync<'a> {
             unused: Vec::new(),
             awaiting_space: BTreeSet::new(),
             has_deleted: false,
+            awaiting_memory: None,
         }
     }
 
@@ -143,7 +149,7 @@ impl<'a> SecretSync<'a> {
         if take(&mut self.has_deleted) && !self.awaiting_space.is_empty() {
             return take(&mut self.awaiting_space).iter().for_each(|name| rejections.forget_entry(name));
         }
-        let Some(release_at) = self.release_at else { return pending().await };
+        let Some(release_at) = self.release_at else { return self.resubmit_after_shortage(rejections).await };
         while !self.backlog.is_empty() && Instant::now() < release_at {
             let results = write_batch(self.admin, &self.backlog).await;
             let mut backlog = take(&mut self.backlog);
@@ -154,6 +160,14 @@ impl<'a> SecretSync<'a> {
             }
         }
         self.release(rejections);
+    }
+
+    /// Never returns unless the nodes have lacked the memory for a secret.
+    async fn resubmit_after_shortage(&mut self, rejections: &mut Rejections) {
+        let Some((retry_at, names)) = &self.awaiting_memory else { return pending().await };
+        sleep_until(*retry_at).await;
+        names.iter().for_each(|name| rejections.forget_entry(name));
+        self.awaiting_memory = None;
     }
 
     /// Returns whether nothing that is served now would fail while the secret is deferred. A certificate has a previous version to
@@ -195,7 +209,14 @@ impl<'a> SecretSync<'a> {
                         &secret.name,
                         format!("the gateway cannot store the Secret: {message}"),
                     );
-                    self.awaiting_space.extend((cause == RefusalCause::StoreFull).then_some(secret.name));
+                    match cause {
+                        RefusalCause::StoreFull => _ = self.awaiting_space.insert(secret.name),
+                        RefusalCause::Unavailable => {
+                            let retry_at = Instant::now() + LACK_OF_MEMORY_DELAY;
+                            self.awaiting_memory.get_or_insert((retry_at, Vec::new())).1.push(secret.name);
+                        }
+                        RefusalCause::Content => {}
+                    }
                 }
                 Err(error) => {
                     queue.push_front(secret);

@@ -61,6 +61,16 @@ fn a_refused_secret_concerns_only_its_own_ingress() {
 }
 
 #[test]
+fn a_secret_is_stored_soon_after_a_lack_of_memory_has_ended() {
+    let servers = servers_with_sites(1);
+    servers.update(|state| state.secret_limit = Some((0, 503, "unavailable")));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, 0, "no space"));
+    servers.update(|state| state.secret_limit = None);
+    servers.wait_until(|state| certificate_of(state.parts.last().unwrap(), 0).is_string());
+}
+
+#[test]
 fn additional_secrets_leave_space_for_a_renewal() {
     let servers = servers_with_sites(4);
     servers.update(|state| {
