@@ -118,12 +118,16 @@ impl<'a> Placement<'_, 'a> {
     ) -> Result<(), String> {
         let Self { port, host, is_protected, .. } = *self;
         let shared = self.shared_hosts.get(port.node_port, host).filter(|_| matches!(rank, PathRank::Regex));
-        let share = shared.map(|shared| shared.share_of(resolver.route, conditions)).transpose()?.flatten();
+        let name = action.name.clone().unwrap_or_default();
+        let denial_of = |conditions| denial(port, host, derived_name(&name, "denial"), conditions, rank);
+        let share = shared.map(|shared| shared.share_of(resolver.route, conditions)).transpose();
+        let share = share
+            .inspect_err(|_| adjustments.denials.extend(is_protected.then(|| denial_of(conditions.clone()))))?
+            .flatten();
         let (own_conditions, own_rank) = match &share {
             Some(share) => (share.conditions.clone(), share.rank),
             None => (Some(conditions.clone()), rank),
         };
-        let name = action.name.clone().unwrap_or_default();
         let expression = share.map(|share| {
             SharedExpression::new(
                 port.place_route(action.clone(), host, conditions.clone(), own_rank),
@@ -134,13 +138,7 @@ impl<'a> Placement<'_, 'a> {
         let route = own_conditions.map(|own| port.place_route(action, host, own, own_rank));
         match route.map(|route| resolver.builder.add_route(route)).transpose() {
             Err(problem) if is_protected && resolver.builder.has_invalid_match(host, conditions) => {
-                adjustments.denials.push(denial(
-                    port,
-                    host,
-                    derived_name(&name, "denial"),
-                    widen(conditions.clone()),
-                    rank,
-                ));
+                adjustments.denials.push(denial_of(widen(conditions.clone())));
                 Err(problem
                     + "; because the rule has policies, this namespace's routes respond with 500 to the requests that it might match")
             }

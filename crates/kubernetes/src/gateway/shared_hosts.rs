@@ -131,11 +131,18 @@ impl<'a> SharedHost<'a> {
                 && paths().any(|path| own.path.starts_with(path))
         };
         match hiding {
-            Some(Claim { route: other, path, .. }) if !claims.iter().any(is_own_and_longer) => Err(format!(
-                "the older {} of another namespace receives all these requests with its prefix `{path}/`; begin the expression with a \
-                 longer path",
-                other.id
-            )),
+            Some(claim @ Claim { route: other, path, .. }) if !claims.iter().any(is_own_and_longer) => {
+                let cause = match claim.covers(&beginnings) {
+                    true => format!(
+                        "the older {} of another namespace receives all these requests with its",
+                        other.id
+                    ),
+                    false => {
+                        format!("other namespaces have more than {EXCLUSIONS_MAX} older matches with the")
+                    }
+                };
+                Err(format!("{cause} prefix `{path}/`; begin the expression with a longer path"))
+            }
             _ => Ok(Some(Share {
                 rank: PathRank::Prefix(length).raised(),
                 conditions: hiding.is_none().then_some(conditions),

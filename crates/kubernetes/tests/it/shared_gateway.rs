@@ -507,6 +507,21 @@ fn an_expression_that_is_repeated_with_a_method_keeps_its_policy_beside_another_
 }
 
 #[test]
+fn a_protected_expression_behind_too_many_older_prefixes_denies_its_requests() {
+    let mut cluster = shared_gateway();
+    let previews: Vec<_> =
+        (0..65).map(|n| with_header_regex(rule("PathPrefix", "/admin"), &format!("pr-{n}"))).collect();
+    add_route(&mut cluster, Kind::HttpRoute, "shop/web", Some("shop.test"), &previews);
+    let rules = [rule("PathPrefix", "/"), protected(rule("RegularExpression", "/admin/.*"))];
+    add_route(&mut cluster, Kind::HttpRoute, "rival/web", Some("shop.test"), &rules);
+    let document = cluster.document();
+    assert_eq!(selected_route(&document, "/admin/users")["respond"]["status"], 500);
+    assert!(selected_route(&document, "/posts")["service"].is_string());
+    let preview = Request { method: "GET", path: "/admin/users", header: Some("pr-1") };
+    assert!(is_named_after(&route_for(&document, preview)["name"], "shop/web"));
+}
+
+#[test]
 fn a_newer_namespace_does_not_take_an_equal_expression() {
     let mut cluster = shared_gateway();
     let rules =
