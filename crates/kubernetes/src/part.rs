@@ -30,7 +30,7 @@ pub(crate) use backends::{Backend, PortSelector};
 pub(crate) use builder::PartBuilder;
 pub use cache::TranslationCache;
 pub(crate) use inherited::InheritedSplits;
-pub(crate) use instance_limit::InstanceCount;
+pub(crate) use instance_limit::InstanceSummary;
 pub use output::Part;
 pub use patch::patch_between;
 pub(crate) use patch::{base_for_patch, patch_between_parts};

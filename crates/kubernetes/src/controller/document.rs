@@ -187,9 +187,9 @@ impl<'a> DocumentSync<'a> {
 
     /// Leaves out objects if the nodes lack the memory for the instances of `part`. Returns whether it has done so.
     async fn relieve_instances(&mut self, part: &Part) -> Result<bool, Error> {
-        let Some(counts) = self.instances.take_shortage().await else { return Ok(false) };
+        let Some(summaries) = self.instances.take_shortage().await else { return Ok(false) };
         let active = self.applied.as_ref().map(|applied| &applied.part);
-        let released = self.gateway.rejections.relieve_instances(active, part, &counts);
+        let released = self.gateway.rejections.relieve_instances(active, part, &summaries);
         if released.is_empty() {
             return Ok(false);
         }

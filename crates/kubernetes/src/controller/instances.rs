@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -18,7 +19,7 @@ use super::{
     watches::{RETRY_DELAY, WatchContext},
 };
 use crate::{
-    part::InstanceCount,
+    part::InstanceSummary,
     resources::{
         Kind,
         endpoints::{EndpointSource, ZonedAddresses},
@@ -113,19 +114,24 @@ impl<'a> InstanceSync<'a> {
         self.update(state, |_, _| false).await
     }
 
-    /// Returns the number of instances of each service if the nodes lack the memory for some, and that was not just reported.
-    pub async fn take_shortage(&self) -> Option<HashMap<String, InstanceCount>> {
+    /// Summarizes the instances of each service if the nodes lack the memory for some, and that was not just reported.
+    pub async fn take_shortage(&self) -> Option<HashMap<String, InstanceSummary>> {
         let state = &mut *self.state.lock().await;
         if !state.has_new_shortage() {
             return None;
         }
         state.shortage_reported_at = Some(Instant::now());
         let (snapshot, mut by_source) = (self.context.store.snapshot.borrow(), BTreeMap::new());
-        let counts = state.sources.iter().map(|(name, source)| {
-            let wanted = *by_source.entry(source).or_insert_with(|| snapshot.zoned_endpoints(source).len());
-            (name.clone(), InstanceCount { wanted, stored: state.stored.get(name).map_or(0, BTreeMap::len) })
+        let summaries = state.sources.iter().map(|(name, source)| {
+            let endpoints = by_source.entry(source).or_insert_with(|| snapshot.zoned_endpoints(source));
+            let summary = InstanceSummary {
+                wanted: endpoints.len(),
+                stored: state.stored.get(name).map_or(0, BTreeMap::len),
+                lowest_address: endpoints.keys().next().map(SocketAddr::ip),
+            };
+            (name.clone(), summary)
         });
-        Some(counts.collect())
+        Some(summaries.collect())
     }
 
     /// Removes the instances of services that the document still has, because changing the document needs their memory.

@@ -16,7 +16,7 @@ use super::{
     service::{PortAllocator, manifest, service_name},
 };
 use crate::{
-    part::{PartBuilder, values::check_server_name},
+    part::{PartBuilder, Rejections, values::check_server_name},
     resources::{
         Kind, ObjectId, QualifiedName,
         gateway_api::{Address, ClientValidation, Gateway, ListenerSet},
@@ -47,6 +47,7 @@ impl<'a> GatewayInstance<'a> {
     ) -> Self {
         let (snapshot, refusal) =
             (builder.snapshot, check_gateway(&object.spec).err().or_else(|| misplaced_annotation(object)));
+        let refusal = refusal.or_else(|| excess_size(builder.rejections, object));
         let (filter, rejections) = (&object.spec.allowed_listeners.namespaces, builder.rejections);
         let check_set = |set: &Object<ListenerSet>| {
             if filter.from.is_none() || !admits_namespace(snapshot, filter, &object.id, set.namespace()) {
@@ -59,7 +60,7 @@ impl<'a> GatewayInstance<'a> {
                 .as_ref()
                 .map(|refusal| Failure::new("ParentNotAccepted", &refusal.message))
                 .or_else(|| misplaced_annotation(set))
-                .or_else(|| rejections.check_size(set).err().map(|message| Failure::new("Invalid", message)))
+                .or_else(|| excess_size(rejections, set))
         };
         let sets = snapshot.listener_sets.values().filter(|set| {
             set.spec.parent_ref.target(Kind::Gateway, set.namespace()).as_ref() == Some(&object.id)
@@ -144,6 +145,8 @@ impl<'a> GatewayInstance<'a> {
             let ports = self.ports.iter().map(|(key, port)| (*key, port.node_port));
             feedback.services.insert(self.object.id.clone(), manifest(builder.settings, self.object, ports));
         }
+        let names = self.ports.values().map(|port| port.listener_name.clone());
+        builder.record_gateway_listeners(self.object, names.collect());
         for (key, port) in self.ports {
             let is_on_port = |listener: &&ResolvedListener<'_>| {
                 listener.port() == key && listener.protocol.is_some() && listener.conflict.is_none()
@@ -262,6 +265,10 @@ fn misplaced_annotation<S>(object: &Object<S>) -> Option<Failure> {
         "Invalid",
         format!("the annotation `{name}` is not supported here; put `gogate.dev/policies` on each route"),
     ))
+}
+
+fn excess_size<S>(rejections: &Rejections, object: &Object<S>) -> Option<Failure> {
+    rejections.check_size(object).err().map(|message| Failure::new("Invalid", message))
 }
 
 fn check_gateway(gateway: &Gateway) -> Result<(), Failure> {

@@ -191,7 +191,7 @@ impl<'a> Port<'a> {
 }
 
 /// Attributes the next entries to `owner` if it is a ListenerSet, and returns its name then. The entries of a Gateway have no owner,
-/// because all its routes depend on them, so that no limit may remove them.
+/// because the routes of all teams depend on them. A limit can only refuse a new Gateway as a whole.
 fn attribute_to_listener_set<'a>(
     builder: &mut PartBuilder<'a>,
     owner: Option<&ObjectId>,

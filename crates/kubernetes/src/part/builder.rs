@@ -109,6 +109,10 @@ impl<'a> PartBuilder<'a> {
         self.part.document.listeners.insert(name, listener);
     }
 
+    pub fn record_gateway_listeners<S>(&mut self, gateway: &Object<S>, names: Vec<String>) {
+        self.part.gateway_listeners.insert(Owner::of(gateway), names);
+    }
+
     /// Attributes the entry for a server name of a listener to the current owner.
     pub fn claim_server_name(&mut self, listener: &str, server_name: &str) {
         let (listener, server_name) = (listener.to_owned(), server_name.to_owned());

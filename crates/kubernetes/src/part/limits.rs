@@ -307,6 +307,21 @@ impl Rejections {
         has_progress
     }
 
+    /// Rejects half of the new Gateways of large namespaces. Their listeners have no owner, and would otherwise displace served objects.
+    fn reject_new_gateways(&mut self, part: &Part, document: &Value, claims: &[Claim<'_>]) -> bool {
+        let Some(served) = &self.active.served_entries else { return false };
+        let mut gateways = served.new_gateways(part, document);
+        let mut by_namespace = HashMap::<&str, usize>::new();
+        let of_gateways = gateways.iter().map(|(&owner, bytes)| (&*owner.id.name.namespace, *bytes));
+        for (namespace, bytes) in
+            claims.iter().map(|claim| (claim.namespace, claim.size.bytes)).chain(of_gateways)
+        {
+            *by_namespace.entry(namespace).or_default() += bytes;
+        }
+        gateways.retain(|owner, _| by_namespace[&*owner.id.name.namespace] > SMALL_NAMESPACE_MAX.bytes);
+        self.reject_larger_half(gateways)
+    }
+
     fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
         let sizes: Vec<_> = sizes_by_owner(part, document).into_iter().collect();
         let shared = sizes.iter().fold(total, |rest, (_, size)| rest.without(*size));
@@ -318,8 +333,14 @@ impl Rejections {
                 growth: growth_of(owner),
             })
             .collect();
+        let excess = excess_objects(&claims, limit.without(shared));
+        if excess.iter().any(|index| claims[*index].growth.is_served())
+            && self.reject_new_gateways(part, document, &claims)
+        {
+            return true;
+        }
         let mut has_progress = false;
-        for index in excess_objects(&claims, limit.without(shared)) {
+        for index in excess {
             has_progress |= self.record_oversized(sizes[index].0);
         }
         has_progress
@@ -447,6 +468,7 @@ fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, S
 mod tests {
     use std::sync::Arc;
 
+    use gogate_config::spec::{ListenerSpec, RouteSpec};
     use kube::core::ObjectMeta;
     use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -517,6 +539,25 @@ mod tests {
         let mut object = Object::new(id, ObjectMeta::default(), ());
         object.revision = name.len() as u64;
         Owner::of(&object)
+    }
+
+    #[test]
+    fn a_new_gateway_displaces_no_served_route() {
+        let (shop, gateway) = (owner("shop"), owner("gateway"));
+        let spec = RouteSpec {
+            name: Some(entry_name("shop/web", &())),
+            listeners: vec!["x".repeat(7 << 20)],
+            ..RouteSpec::default()
+        };
+        let mut part =
+            Part { routes: vec![Arc::new(OwnedRoute { spec, owner: Some(shop) })], ..Part::default() };
+        let mut rejections = Rejections::default();
+        rejections.active.served_entries = Some(ServedEntries::of(&part.complete_document().to_json()));
+        let listener = ListenerSpec { address: Some("x".repeat(2 << 20)), ..ListenerSpec::default() };
+        part.document.listeners.insert("new".into(), listener);
+        part.gateway_listeners.insert(gateway, vec!["new".into()]);
+        assert!(rejections.shrink_to_limit(&part));
+        assert_eq!(rejections.oversized_namespaces, HashSet::from(["gateway".to_owned()]));
     }
 
     #[test]

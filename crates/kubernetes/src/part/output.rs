@@ -31,6 +31,8 @@ pub struct Part {
     pub(crate) key_pairs: BTreeSet<String>,
     /// The entries that ListenerSets, TLSRoutes, TCPRoutes and UDPRoutes have added to their listeners.
     pub(crate) server_name_claims: Vec<ServerNameClaim>,
+    /// The names of each Gateway's listeners.
+    pub(crate) gateway_listeners: BTreeMap<Arc<Owner>, Vec<String>>,
 }
 
 impl Part {

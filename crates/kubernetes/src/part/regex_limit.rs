@@ -14,7 +14,7 @@ use super::{
     served::ServedEntries,
 };
 
-/// The new expressions of a namespace precede those of others if there are at most this many.
+/// A namespace with at most this many expressions for the host precedes all others, so that a large one cannot block its edits.
 const FEW_EXPRESSIONS_MAX: usize = 32;
 
 /// Returns whether a problem at this key path of the document may report the limit.
@@ -27,7 +27,7 @@ fn regex_of(route: &RouteSpec) -> Option<&str> {
 }
 
 /// Returns all routes that do not fit. The gateway reports only the host's last route, and removing one route per attempt could take
-/// hundreds of attempts. The expressions that are `served` take precedence, then those of namespaces that add few, then older ones.
+/// hundreds of attempts. Namespaces with few expressions take precedence, then the expressions that are `served`, then older ones.
 pub(super) fn excess_routes<'a>(
     part: &'a Part,
     refused: &RouteSpec,
@@ -44,12 +44,12 @@ pub(super) fn excess_routes<'a>(
         return Vec::new();
     }
     let is_new = |regex| !served.is_some_and(|served| served.has_expression(own.host.as_deref(), regex));
-    let mut new_by_namespace = HashMap::<_, usize>::new();
-    for &(route, regex) in &of_host {
-        *new_by_namespace.entry(route.namespace()).or_default() += usize::from(is_new(regex));
+    let mut by_namespace = HashMap::<_, usize>::new();
+    for (route, _) in &of_host {
+        *by_namespace.entry(route.namespace()).or_default() += 1;
     }
     of_host.sort_by_cached_key(|&(route, regex)| {
-        (is_new(regex), new_by_namespace[&route.namespace()] > FEW_EXPRESSIONS_MAX, &route.owner)
+        (by_namespace[&route.namespace()] > FEW_EXPRESSIONS_MAX, is_new(regex), &route.owner)
     });
     // Invalid expressions are reported separately, and take no space. Neither does a repeated expression.
     let mut seen = HashSet::new();

@@ -3,7 +3,7 @@
 //! The comparison uses only the active part as the gateway reports it, so that a restarted controller comes to the same result.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     hash::Hash,
 };
 
@@ -31,10 +31,11 @@ impl Growth {
     }
 }
 
-/// The sizes of the active part's routes by label, the server names of its listeners, and its regular expressions.
+/// The sizes of the active part's routes by label, its listeners with their server names, and its regular expressions.
 #[derive(Default)]
 pub(crate) struct ServedEntries {
     bytes_by_label: HashMap<String, usize>,
+    listeners: HashSet<String>,
     server_names: HashSet<String>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
     expressions: HashSet<(String, String)>,
@@ -50,9 +51,25 @@ impl ServedEntries {
         };
         Self {
             expressions: items(&active["routes"]).filter_map(expression).collect(),
+            listeners: active["listeners"]
+                .as_object()
+                .into_iter()
+                .flat_map(|all| all.keys().cloned())
+                .collect(),
             bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
+    }
+
+    /// Returns the size of the listeners of each Gateway that has none in the active part. `document` is the JSON of `part`.
+    pub(super) fn new_gateways<'a>(&self, part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, usize> {
+        let new = part
+            .gateway_listeners
+            .iter()
+            .filter(|(_, names)| !names.iter().any(|name| self.listeners.contains(name)));
+        let bytes_of = |name: &String| document["listeners"].get(name).map_or(0, |own| own.to_string().len());
+        let sizes = new.map(|(owner, names)| (&**owner, names.iter().map(bytes_of).sum()));
+        sizes.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
     pub(super) fn has_expression(&self, host: Option<&str>, regex: &str) -> bool {

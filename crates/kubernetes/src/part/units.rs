@@ -65,6 +65,7 @@ impl PartBuilder<'_> {
             document,
             routes: _,
             endpoint_sources: _,
+            gateway_listeners: _,
             secrets,
             referenced,
             assumed_outages,

@@ -125,37 +125,51 @@ fn the_new_expressions_of_an_older_route_displace_no_served_expression() {
     });
 }
 
+fn add_pods(state: &mut MockState, service: &str, network: &str) {
+    let endpoints = (1..=100).map(|pod| json!({ "addresses": [format!("{network}.{pod}")] }));
+    let metadata = json!({ "labels": { "kubernetes.io/service-name": service.split_once('/').unwrap().1 } });
+    let slice =
+        json!({ "metadata": metadata, "ports": [{ "port": 80 }], "endpoints": Vec::from_iter(endpoints) });
+    add(state, "endpointslices", service, slice);
+}
+
+fn add_ingress(state: &mut MockState, name: &str, service: &str, is_sticky: bool) {
+    let mut ingress = manifest(&format!("Prefix {}.test/ {service}", name.replace('/', "-")), &[]);
+    if is_sticky {
+        ingress["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/affinity": "cookie" });
+    }
+    add(state, "ingresses", name, ingress);
+}
+
 #[test]
-fn the_copied_endpoints_of_sticky_ingresses_leave_memory_for_other_namespaces() {
-    let servers = servers_with_two_teams();
-    servers.update(|state| {
-        state.instances_max = Some(1500);
-        let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
-        let class = json!({ "metadata": { "annotations": annotations }, "spec": { "controller": "gogate.dev/ingress-controller" } });
-        add(state, "ingressclasses", "/gogate", class);
-        for team in ["saas", "shop"] {
-            let endpoints = (1..=100).map(|pod| json!({ "addresses": [format!("192.0.2.{pod}")] }));
-            let metadata = json!({ "labels": { "kubernetes.io/service-name": "web" } });
-            let slice = json!({ "metadata": metadata, "ports": [{ "port": 80 }], "endpoints": Vec::from_iter(endpoints) });
-            add(state, "endpointslices", &format!("{team}/web"), slice);
-        }
-        for number in 0..20 {
-            let mut ingress = manifest(&format!("Prefix n{number}.saas.test/ web"), &[]);
-            ingress["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/affinity": "cookie" });
-            add(state, "ingresses", &format!("saas/n{number}"), ingress);
-        }
-        add(state, "httproutes", "shop/web", route(&[], &[]));
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| {
-        let has_pods = |name: &String| state.instances.get(name).is_some_and(|set| set[99].is_object());
-        let services = state.parts.last().and_then(|part| part["services"].as_object());
-        services.is_some_and(|services| services.keys().all(has_pods))
-            && state
-                .events
-                .iter()
-                .any(|event| event.starts_with("\"n19\"") && event.contains("the gateway's memory"))
-    });
-    let part = servers.update(|state| state.parts.last().unwrap().clone());
-    assert!(serves(&part, "shop/web") && part.to_string().contains("n0.saas.test"));
+fn the_copied_endpoints_of_sticky_ingresses_or_of_many_services_leave_memory_for_other_namespaces() {
+    for is_sticky in [true, false] {
+        let servers = servers_with_two_teams();
+        servers.update(|state| {
+            state.instances_max = Some(4000);
+            let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
+            let class = json!({ "metadata": { "annotations": annotations }, "spec": { "controller": "gogate.dev/ingress-controller" } });
+            add(state, "ingressclasses", "/gogate", class);
+            add_pods(state, "saas/web", "192.0.2");
+            for name in (0..45).map(|number| format!("n{number}")) {
+                add(state, "services", &format!("saas/{name}"), json!({ "spec": { "ports": [{ "port": 80 }] } }));
+                add_pods(state, &format!("saas/{name}"), "192.0.2");
+                add_ingress(state, &format!("saas/{name}"), if is_sticky { "web" } else { &name }, is_sticky);
+            }
+            add_pods(state, "shop/web", "198.51.100");
+            (0..3).for_each(|number| add_ingress(state, &format!("shop/s{number}"), "web", true));
+        });
+        let _controller = servers.start_controller();
+        servers.wait_until(|state| {
+            let has_pods = |name: &String| state.instances.get(name).is_some_and(|set| set[99].is_object());
+            let services = state.parts.last().and_then(|part| part["services"].as_object());
+            services.is_some_and(|services| services.keys().all(has_pods))
+                && state
+                    .events
+                    .iter()
+                    .any(|event| event.starts_with("\"n44\"") && event.contains("the gateway's memory"))
+        });
+        let part = servers.update(|state| state.parts.last().unwrap().to_string());
+        assert!(part.contains("shop-s2.test") && part.contains("saas-n0.test"));
+    }
 }
