@@ -84,9 +84,11 @@ impl WatchContext {
     async fn watch(self: Rc<Self>, scope: Scope) {
         let mut events = pin!(watcher(self.api(scope.kind, scope.namespace.as_deref()), watch_config()));
         let (mut list, mut last_error) = (Vec::new(), None);
+        let (may_be_skipped, mut was_forbidden) =
+            (scope.kind.is_optional() || scope.namespace.is_some(), false);
         while let Some(event) = events.next().await {
             if !matches!(event, Err(_) | Ok(Event::Init)) {
-                last_error = None;
+                (last_error, was_forbidden) = (None, false);
             }
             match event {
                 Ok(Event::Init) => list.clear(),
@@ -100,6 +102,15 @@ impl WatchContext {
                 // The server no longer has the version at which the watch stopped. The watcher lists again.
                 Err(Error::WatchError(status)) if status.code == 410 => {}
                 Err(error) => {
+                    let is_forbidden = refusal_status(&error) == Some(403);
+                    if !std::mem::replace(&mut was_forbidden, is_forbidden) && is_forbidden && may_be_skipped
+                    {
+                        // An API server that is starting refuses everything until it has loaded the roles. The permission counts as
+                        // missing only if it is refused again after another kind has been listed.
+                        self.store.wait_for_namespaces().await;
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
                     let is_new = last_error.replace(error.to_string()) != last_error;
                     tokio::time::sleep(self.handle_error(&scope, &error, is_new).await).await;
                 }

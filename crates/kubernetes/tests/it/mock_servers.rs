@@ -21,6 +21,8 @@ pub struct MockState {
     pub objects: BTreeMap<&'static str, Vec<Value>>,
     /// The plural names of the kinds for which requests receive 403.
     pub forbidden: BTreeSet<&'static str>,
+    /// The plural names of the kinds for which only the next request receives 403.
+    pub forbidden_once: BTreeSet<&'static str>,
     /// A namespace in which all requests receive 403.
     pub forbidden_namespace: Option<&'static str>,
     /// The `binaryData` of the ConfigMaps in which the controller may save objects, by name.
@@ -166,7 +168,9 @@ impl MockState {
         let kind = path.rsplit('/').next().unwrap();
         let namespace = path.split_once("/namespaces/").and_then(|(_, rest)| rest.split('/').next());
         match method {
-            _ if self.forbidden.contains(kind) => failure(403, "Forbidden"),
+            _ if self.forbidden.contains(kind) || self.forbidden_once.remove(kind) => {
+                failure(403, "Forbidden")
+            }
             _ if namespace.is_some() && namespace == self.forbidden_namespace => failure(403, "Forbidden"),
             _ if path.contains("/configmaps/") => match self.saved_objects.get_mut(kind) {
                 Some(data) => {

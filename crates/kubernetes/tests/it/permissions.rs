@@ -62,6 +62,15 @@ fn the_controller_starts_without_the_permission_and_serves_udp_routes_once_it_is
 }
 
 #[test]
+fn the_refusals_of_a_starting_api_server_do_not_count_as_a_missing_permission() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| state.forbidden_once.extend(["namespaces", "gateways", "udproutes"]));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    servers.update(|state| assert!(forwarded_service(&state.parts[0]).is_some() && !has_warned(state)));
+}
+
+#[test]
 fn a_revoked_permission_removes_no_udp_route_even_after_a_restart() {
     let servers = servers_with_udp_route();
     let controller = servers.start_controller();
