@@ -205,6 +205,16 @@ fn writes_with_foreign_origin_or_invalid_headers_are_rejected() {
 }
 
 #[test]
+fn the_dry_run_of_an_import_rejects_an_invalid_idempotency_key() {
+    let cluster = TestCluster::start(1);
+    let status = |key: &str| {
+        let (path, body) = ("/v1/consumers?dry_run=true", r#"{"consumers":[]}"#);
+        call(cluster.admin(0), "POST", path, &[("idempotency-key", key)], body).unwrap().status
+    };
+    assert_eq!([status("nightly-import"), status(&"x".repeat(256))], [200, 400]);
+}
+
+#[test]
 fn ambiguous_framing_is_rejected_and_closes_the_connection() {
     let cluster = TestCluster::start(1);
     let hidden = "GET /livez HTTP/1.1\r\nhost: n1\r\n\r\n";

@@ -155,8 +155,8 @@ pub(super) const CALLS: &[Call] = &[
     Call::new(operations::consumers::LIST_USAGE, Some(Read), |call| Box::pin(http::list_usage(call)))
         .named(CONSUMERS_TAG, "listUsage", "The usage of all consumers, as JSON or CSV")
         .with_parameters(&[
-            string_parameter("format", "By default JSON, or CSV with `Accept: text/csv`.")
-                .with_schema(r#"{ "type": "string", "enum": ["json", "csv"] }"#),
+            string_parameter("format", "If absent or empty: JSON, or CSV with `Accept: text/csv`.")
+                .with_schema(r#"{ "type": "string", "enum": ["json", "csv", ""] }"#),
             PER,
             AGO,
             boolean_parameter(

@@ -63,6 +63,8 @@ pub(crate) async fn import(
     let summary = |created| api::ImportSummary { created, updated: count.saturating_sub(created), warnings };
     let put = ConsumerChange::Put { updates, document_version: table.version() };
     if options.is_dry_run {
+        // A dry run uses no key, but must refuse what the import would.
+        call.idempotency_key(&[])?;
         return Ok(ChangeResult::uncommitted(summary(state.apply(put, Some(table.version()))?.created)));
     }
     // This copy would keep the replaced consumers in memory.
