@@ -38,6 +38,7 @@ pub(crate) mod policy;
 mod policy_effects;
 pub(crate) mod provider;
 pub(crate) mod redirect;
+pub(crate) mod regex_order;
 pub(crate) mod resource_metadata;
 pub(crate) mod retries;
 pub(crate) mod route;

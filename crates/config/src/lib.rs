@@ -63,7 +63,6 @@ pub mod path_regex;
 mod php_source;
 mod redact;
 mod reference_syntax;
-mod regex_order;
 mod release_links;
 pub mod saved_text;
 mod secret_file;
@@ -88,6 +87,8 @@ pub use compare::diff_documents;
 pub use credential_names::is_credential_header;
 pub use diff::diff;
 pub use document::backends::with_shared_backends;
+#[doc(hidden)]
+pub use document::regex_order::RegexOrder;
 pub use field::{check_name, format_duration, parse_duration, parse_size};
 pub use generated_name::written_name;
 pub use key_formats::{check_container_references, check_key_formats};
@@ -100,8 +101,6 @@ pub use redact::{
     redact,
     stand_ins::{STAND_IN_PREFIX, unrestorable_marks, with_stand_ins},
 };
-#[doc(hidden)]
-pub use regex_order::RegexOrder;
 pub use sha256::{sha256, sha256_hex};
 pub use strict_json::StrictJson;
 pub use token_removal::remove_token;

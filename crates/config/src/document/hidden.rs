@@ -10,7 +10,8 @@ use std::{
 };
 
 use super::{
-    super::{field::Field, path_regex, problem::on_line, regex_order::moves_up_to, value_regex::ValueRegex},
+    super::{field::Field, path_regex, problem::on_line, value_regex::ValueRegex},
+    regex_order::moves_up_to,
     route_match::{Hosts, Match, PathPattern, Wanted},
 };
 

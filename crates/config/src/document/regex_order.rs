@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::document::{Match, PathPattern};
+use super::route_match::{Match, PathPattern};
 
 /// The uses of each expression so far that are less specific than all earlier uses, with their positions.
 #[derive(Debug, Default)]
@@ -22,6 +22,6 @@ impl<'a> RegexOrder<'a> {
 
 /// Returns whether a route is tried together with an earlier route that has the same expression and this specificity. A route with a
 /// `path_rank` stays in its place if it is less specific, so that a final `/.*` does not overtake the expressions before it.
-pub(crate) fn moves_up_to(matches: &Match, earlier: [usize; 5]) -> bool {
+pub(super) fn moves_up_to(matches: &Match, earlier: [usize; 5]) -> bool {
     matches.path_rank == 0 || earlier <= matches.specificity()
 }
