@@ -13,6 +13,7 @@ mod external_auth;
 mod filters;
 mod hostnames;
 mod http;
+mod inputs;
 mod instance;
 mod listeners;
 mod matches;
@@ -29,11 +30,17 @@ mod streams;
 
 pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owned_services};
 
-use std::{collections::BTreeMap, hash::Hash, rc::Rc, sync::Arc};
+use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use self::{
-    attachment::Attachment, backend_tls::BackendTlsPolicies, backends::BackendResolver, http::Adjustments,
-    instance::GatewayInstance, route_report::RouteReport, shared_hosts::SharedHosts,
+    attachment::Attachment,
+    backend_tls::BackendTlsPolicies,
+    backends::BackendResolver,
+    http::Adjustments,
+    inputs::{GatewayInputs, RouteInputs},
+    instance::GatewayInstance,
+    route_report::RouteReport,
+    shared_hosts::SharedHosts,
 };
 use crate::{
     part::{PartBuilder, limits::RouteQuota},
@@ -78,6 +85,7 @@ pub(crate) fn translate<'a>(
         }
     }
     let neighbours = shared_hosts.inputs();
+    let gateway_inputs: Vec<_> = gateways.iter().map(GatewayInputs::of).collect();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
     let mut adjustments = Vec::new();
@@ -86,7 +94,7 @@ pub(crate) fn translate<'a>(
         let inputs = (
             route.revision,
             neighbours.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
-            attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
+            RouteInputs { attachments: &attachments, gateways: &gateway_inputs },
         );
         let (parents, own_adjustments) = builder.add_unit(inputs, |builder| {
             builder.set_owner(route);
@@ -146,18 +154,6 @@ fn record_hosts<'a>(
             shared_hosts.add(port.node_port, host, route);
         }
     }
-}
-
-/// Returns the state of a Gateway that affects an attached route, and that depends on Secrets, Services and other routes.
-fn attachment_inputs(attachment: &Attachment<'_>, gateways: &[GatewayInstance<'_>]) -> impl Hash + use<> {
-    let GatewayInstance { listeners, ports, client_certificate, .. } = &gateways[attachment.gateway];
-    let listener_inputs = attachment.affected_listeners().map(|index| {
-        let listener = &listeners[index];
-        let port = ports.get(&listener.port()).filter(|_| listener.failure().is_none());
-        (index, port.map(|port| (port.node_port, port.uses_priorities, port.hostnames.join(" "))))
-    });
-    let failure = attachment.listeners.as_ref().err().map(|failure| failure.message.clone());
-    (listener_inputs.collect::<Vec<_>>(), failure, format!("{client_certificate:?}"))
 }
 
 fn translate_for_parent<'a>(

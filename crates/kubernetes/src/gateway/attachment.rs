@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeSet, HashMap},
     mem::replace,
+    ops::Range,
 };
 
 use super::{
@@ -37,15 +38,20 @@ impl Attachment<'_> {
     }
 }
 
-/// Maps each Gateway and ListenerSet of this controller to the index of the Gateway.
-pub(super) struct ParentIndex<'a>(HashMap<&'a ObjectId, usize>);
+/// Maps each Gateway and ListenerSet of this controller to the index of the Gateway, and to the indexes of its own listeners.
+pub(super) struct ParentIndex<'a>(HashMap<&'a ObjectId, (usize, Range<usize>)>);
 
 impl<'a> ParentIndex<'a> {
     pub fn new(gateways: &[GatewayInstance<'a>]) -> Self {
         let mut parents = HashMap::new();
         for (index, gateway) in gateways.iter().enumerate() {
-            parents.insert(&gateway.object.id, index);
-            parents.extend(gateway.listener_sets.iter().map(|&(set, _)| (&set.id, index)));
+            parents.insert(&gateway.object.id, (index, 0..0));
+            parents.extend(gateway.listener_sets.iter().map(|&(set, _)| (&set.id, (index, 0..0))));
+            let mut start = 0;
+            for of_owner in gateway.listeners.chunk_by(|one, next| one.owner == next.owner) {
+                parents.insert(of_owner[0].owner, (index, start..start + of_owner.len()));
+                start += of_owner.len();
+            }
         }
         Self(parents)
     }
@@ -63,9 +69,9 @@ impl<'a> ParentIndex<'a> {
         let mut selected = BTreeSet::new();
         for parent in &route.spec.parent_refs {
             let Some(owner) = parent.target(Kind::Gateway, route.namespace()) else { continue };
-            let Some(&gateway) = self.0.get(&owner) else { continue };
-            let listeners =
-                select_listeners(builder.snapshot, &gateways[gateway].listeners, &owner, parent, route);
+            let Some((gateway, candidates)) = self.0.get(&owner).cloned() else { continue };
+            let all = &gateways[gateway].listeners;
+            let listeners = select_listeners(builder.snapshot, all, candidates, &owner, parent, route);
             selected.extend(listeners.iter().flatten().map(|listener| (gateway, *listener)));
             attachments.push(Attachment { parent, gateway, listeners, denied_listeners: Vec::new() });
         }
@@ -110,11 +116,12 @@ impl<'a> ParentIndex<'a> {
 fn select_listeners(
     snapshot: &Snapshot,
     listeners: &[ResolvedListener<'_>],
+    candidates: Range<usize>,
     owner: &ObjectId,
     parent: &Reference,
     route: &Object<Route>,
 ) -> Result<Vec<usize>, Failure> {
-    let mut indexes: Vec<usize> = (0..listeners.len()).collect();
+    let mut indexes: Vec<usize> = candidates.collect();
     let mut require = |reason, description: &str, condition: &dyn Fn(&ResolvedListener<'_>) -> bool| {
         indexes.retain(|index| condition(&listeners[*index]));
         if indexes.is_empty() {
@@ -124,8 +131,7 @@ fn select_listeners(
         }
     };
     require("NoMatchingParent", "matches `sectionName` and `port`", &|listener| {
-        listener.owner == owner
-            && parent.section_name.as_ref().is_none_or(|name| *name == listener.spec.name)
+        parent.section_name.as_ref().is_none_or(|name| *name == listener.spec.name)
             && parent.port.is_none_or(|port| port == listener.spec.port)
     })?;
     require(

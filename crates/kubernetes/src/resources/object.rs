@@ -135,12 +135,16 @@ impl Owner {
 }
 
 /// Sorts objects by age and then by name. In a conflict, the earlier object in this order wins.
+///
+/// The objects must come in the order of their tables: kind by kind, and by name within each kind.
 pub(crate) fn oldest_first<'a, S>(objects: impl IntoIterator<Item = &'a Object<S>>) -> Vec<&'a Object<S>> {
     let mut objects: Vec<_> = objects.into_iter().map(|object| (object.created, object)).collect();
-    // The tables are sorted by name, so objects of the same age need few comparisons of names after a stable sort by age.
+    // After a stable sort by age, only names of different kinds can be out of order.
     objects.sort_by_key(|(created, _)| *created);
     for same_age in objects.chunk_by_mut(|one, next| one.0 == next.0) {
-        same_age.sort_by_key(|(_, object)| &object.id.name);
+        if same_age[0].1.id.kind != same_age[same_age.len() - 1].1.id.kind {
+            same_age.sort_by_key(|(_, object)| &object.id.name);
+        }
     }
     objects.into_iter().map(|(_, object)| object).collect()
 }
