@@ -65,6 +65,22 @@ def test_a_node_restarts_with_the_largest_document_that_it_accepts(node):
     assert node.call("DELETE", "/v1/config/parts/team0?timeout=60s")["changed"]
 
 
+def test_a_listener_can_change_while_the_node_reports_the_memory_for_that(node):
+    def has_memory():
+        memory = node.call("GET", "/v1/config/memory")
+        assert memory["limit_bytes"] == 64 << 20
+        return memory["compile_bytes"] <= memory["free_bytes"]
+
+    teams = 0
+    while has_memory():
+        (port,) = free_ports(1)
+        listener = {"listeners": {"extra": {"address": f"127.0.0.1:{port}"}}}
+        assert node.call("PUT", "/v1/config/parts/extra?timeout=60s", listener)["changed"]
+        teams += 1
+        node.call("PUT", f"/v1/config/parts/team{teams}?timeout=60s", document(f"team{teams}-", 400))
+    assert teams > 2
+
+
 @pytest.mark.parametrize(("routes", "warns"), [(100, False), (3_500, True)])
 def test_apply_warns_if_the_next_rewrite_of_the_document_may_not_fit(node, tmp_path, routes, warns):
     (file := tmp_path / "document.json").write_text(json.dumps(document("r", routes)))

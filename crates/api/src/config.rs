@@ -9,7 +9,7 @@ use crate::{
 };
 
 pub mod operations {
-    use super::{Applied, DocumentStatus, NamedPart, Version};
+    use super::{Applied, DocumentMemory, DocumentStatus, NamedPart, Version};
     use crate::{operation::Operation, schema::AnyObject};
 
     pub const GET: Operation<AnyObject> = Operation::new("GET", "/v1/config");
@@ -24,6 +24,7 @@ pub mod operations {
     pub const LIST_VERSIONS: Operation<Vec<Version>> = Operation::new("GET", "/v1/config/versions");
     pub const DIFF: Operation<String> = Operation::new("GET", "/v1/config/diff");
     pub const STATUS: Operation<DocumentStatus> = Operation::new("GET", "/v1/config/status");
+    pub const MEMORY: Operation<DocumentMemory> = Operation::new("GET", "/v1/config/memory");
     pub const ROLL_BACK: Operation<Applied> = Operation::new("POST", "/v1/config/rollback");
 }
 
@@ -134,6 +135,17 @@ responses! {
         /// The first 100 files and JWKS URLs that the node does not use as they are now.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub reload_problems: Vec<ReloadProblem>,
+    }
+
+    /// The memory that is available for changes of the gateway document, on the live node that has the least.
+    #[non_exhaustive]
+    pub struct DocumentMemory {
+        pub node: String,
+        pub limit_bytes: u64,
+        /// The memory that is free without traffic, after room has been set aside for traffic and snapshots.
+        pub free_bytes: u64,
+        /// The memory for compiling the whole document, which every change of a listener or a certificate needs.
+        pub compile_bytes: u64,
     }
 
     /// A file or JWKS URL whose latest reload failed or skipped unusable entries.

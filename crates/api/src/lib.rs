@@ -51,8 +51,8 @@ pub use self::{
         Leader, Member, NewLeader, NewMember, RestoreStatus, Restored, Snapshots, list_examples,
     },
     config::{
-        Applied, ContainerNotice, DocumentStatus, NamedPart, NodeConfig, Opening, ReloadProblem, Rollback,
-        Version,
+        Applied, ContainerNotice, DocumentMemory, DocumentStatus, NamedPart, NodeConfig, Opening,
+        ReloadProblem, Rollback, Version,
     },
     consumers::{
         Consumer, ConsumerImport, ConsumerKey, ConsumerSettings, CreditResult, IMPORT_BYTES_MAX,

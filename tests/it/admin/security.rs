@@ -63,6 +63,7 @@ const ADMIN_ROUTE_CASES: &[(&str, &str, &str, &str, &str)] = &[
     ("DELETE", "/v1/secrets/{name}", "/v1/secrets/s", "", "admin"),
     ("PATCH", "/v1/config/parts/{part}", "/v1/config/parts/p", r#"{"set":{"routes":7}}"#, "write"),
     ("DELETE", "/v1/config/parts/{part}", "/v1/config/parts/p", "", "write"),
+    ("GET", "/v1/config/memory", "/v1/config/memory", "", "read"),
     ("GET", "/v1/config/schema", "/v1/config/schema", "", "read"),
     ("GET", "/v1/config/versions", "/v1/config/versions", "", "read"),
     ("GET", "/v1/config/diff", "/v1/config/diff", "", "read"),

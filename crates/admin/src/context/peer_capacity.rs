@@ -29,9 +29,9 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 const PEAK_FACTOR: usize = 4;
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Capacity {
-    limit_bytes: usize,
-    free_bytes: usize,
+pub(crate) struct Capacity {
+    pub(crate) limit_bytes: usize,
+    pub(crate) free_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -114,13 +114,8 @@ impl PeerCapacity {
     /// Queries all members. Returns their number, and whether the capacity is low.
     async fn query(&self, cluster: &Cluster) -> (usize, bool) {
         self.estimate.lock().unreported_bytes = 0;
-        let replies = cluster.call_live_members(TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
-        let members = replies.len();
-        let is_low =
-            self.update(replies.into_iter().map(|(member, reply)| {
-                (member.name, reply.and_then(|json| serde_json::from_slice(&json).ok()))
-            }));
-        (members, is_low)
+        let replies = query_members(cluster).await;
+        (replies.len(), self.update(replies))
     }
 
     /// Follows the capacity of the peers. Never returns.
@@ -135,6 +130,21 @@ impl PeerCapacity {
             }
         }
     }
+}
+
+/// Returns the name of each live member, with its capacity if it has responded.
+async fn query_members(cluster: &Cluster) -> Vec<(String, Option<Capacity>)> {
+    let replies = cluster.call_live_members(TOPIC, Bytes::new(), QUERY_TIMEOUT).await.into_iter();
+    replies
+        .map(|(member, reply)| (member.name, reply.and_then(|json| serde_json::from_slice(&json).ok())))
+        .collect()
+}
+
+/// Returns the name and the capacity of the live member that has the least free memory, which may be this node.
+pub(crate) async fn of_fullest_member(cluster: &Cluster) -> Option<(String, Capacity)> {
+    let reports =
+        query_members(cluster).await.into_iter().filter_map(|(name, capacity)| Some((name, capacity?)));
+    reports.min_by_key(|(_, capacity)| capacity.free_bytes)
 }
 
 /// Returns this node's reply to a call with [`TOPIC`].

@@ -7,6 +7,7 @@ pub(crate) mod document;
 mod generated_part;
 mod grpc;
 mod http;
+mod memory;
 mod named_parts;
 mod openings;
 mod review;
@@ -243,6 +244,13 @@ pub(super) const CALLS: &[Call] = &[
         .with_responses(&[json_success(200, "The result for each node.")])
         .with_error_statuses(&[504])
         .grpc(&["Config/Status"], |call| Box::pin(grpc::document_status(call))),
+    Call::new(operations::config::MEMORY, Some(Read), |call| Box::pin(memory::get(call)))
+        .named("config", "getDocumentMemory", "The memory for changes of the gateway document")
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_responses(&[json_success(
+            200,
+            "A change of a listener may be refused if `compile_bytes` exceeds `free_bytes`.",
+        )]),
     Call::new(operations::config::ROLL_BACK, Some(Write), |call| Box::pin(http::roll_back_config(call)))
         .handler_checks_part()
         .named("config", "rollBack", "Apply an earlier version again")
