@@ -9,6 +9,7 @@ mod admin;
 mod document;
 mod instances;
 mod lease;
+mod memory;
 mod metrics;
 mod referenced;
 mod saved_objects;

@@ -26,7 +26,7 @@ use serde_json::json;
 
 use super::active_document;
 use crate::{
-    part::{ActiveDocument, InheritedSplits, names::PREFIX},
+    part::{ActiveDocument, InheritedSplits, MemoryBudget, names::PREFIX},
     resources::endpoints::ZonedAddresses,
 };
 
@@ -185,6 +185,14 @@ impl AdminApi {
         Ok(self.get::<serde_json::Value>("/v1/config/status".into()).await?["version"]
             .as_u64()
             .unwrap_or_default())
+    }
+
+    /// Returns `None` if the node cannot report the memory, for example because it runs a release before 0.6.0.
+    pub async fn memory_budget(&self) -> Result<Option<MemoryBudget>, Error> {
+        match self.get("/v1/config/memory".into()).await {
+            Err(Error::Refused { .. }) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Fetches the active document, and returns the names of its shared policies and its other facts on which a translation depends.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
 use gogate_client::Error;
+use serde_json::Value;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -12,13 +13,15 @@ use tracing::{debug, info, warn};
 use super::{
     admin::{AdminApi, DocumentRefusal},
     instances::InstanceSync,
+    memory::MemoryGauge,
     referenced::ReferencedObjects,
     secrets::SecretSync,
     watches::{RETRY_DELAY, WatchContext},
 };
 use crate::{
     part::{
-        InheritedSplits, Part, PartBuilder, Rejections, ServedEntries, TranslationCache, base_for_patch,
+        InheritedSplits, MemoryBudget, Part, PartBuilder, Rejections, ServedEntries, TranslationCache,
+        base_for_patch,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
         patch_between_parts, regex_limit,
     },
@@ -79,6 +82,7 @@ pub(super) struct DocumentSync<'a> {
     /// Whether objects were left out during this synchronization because of their instances.
     has_relieved_instances: bool,
     lacks_memory_since: Option<Instant>,
+    memory: MemoryGauge,
     cache: TranslationCache,
     /// Read once per term, and only if some TCPRoutes or UDPRoutes may not be read.
     inherited: Option<InheritedSplits>,
@@ -108,6 +112,7 @@ impl<'a> DocumentSync<'a> {
             has_read_part: false,
             has_relieved_instances: false,
             lacks_memory_since: None,
+            memory: MemoryGauge::default(),
             cache: TranslationCache::default(),
             inherited: None,
             format: 0,
@@ -144,6 +149,7 @@ impl<'a> DocumentSync<'a> {
         has_changes: bool,
         sender: &watch::Sender<Rc<Feedback>>,
     ) -> SyncResult<()> {
+        self.memory.is_current = false;
         if !self.reload_if_stale().await? && !has_changes {
             return Ok(());
         }
@@ -160,7 +166,13 @@ impl<'a> DocumentSync<'a> {
             let limit = if has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
             if (!has_format_8 && rejections.record_format_8_entries(&part.document))
                 || rejections.record_excess_secrets(&part, limit)
-                || !self.secrets.store(&part, rejections).await?
+            {
+                continue;
+            }
+            let patch = self.applied.as_ref().and_then(|applied| patch_between_parts(&applied.part, &part));
+            let changed = patch.as_ref().map_or_else(|| Size::of_part(&part), Size::of_patch);
+            if self.reject_beyond_memory_budget(&part, changed).await?
+                || !self.secrets.store(&part, &mut self.gateway.rejections).await?
             {
                 continue;
             }
@@ -169,7 +181,7 @@ impl<'a> DocumentSync<'a> {
                 continue;
             }
             self.check_unreadable_kinds()?;
-            let Some((version, size_max)) = self.apply(&part).await? else { continue };
+            let Some((version, size_max)) = self.apply(&part, patch, changed).await? else { continue };
             sender.send_replace(Rc::new(feedback));
             self.referenced.retain(&part.referenced);
             self.secrets.retain(&part);
@@ -183,6 +195,20 @@ impl<'a> DocumentSync<'a> {
             return Ok(());
         }
         Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
+    }
+
+    /// Leaves out new objects and certificates if the nodes could not compile the whole document with them. Returns whether it has done so.
+    async fn reject_beyond_memory_budget(&mut self, part: &Part, changed: Size) -> Result<bool, Error> {
+        let bytes = self.gateway.rejections.memory_of_change(part, changed);
+        let Some(budget) = self.memory.record_change(self.admin, bytes).await? else { return Ok(false) };
+        let Some(rest) = self.rejections_at_limit().await?.reject_additions(part, budget) else {
+            return Ok(false);
+        };
+        warn!(
+            "the gateway's memory is full, so new objects or certificates are left out; raise the memory limit of its nodes"
+        );
+        self.memory.exhausted_at = Some(rest);
+        Ok(true)
     }
 
     /// Leaves out objects if the nodes lack the memory for the instances of `part`. Returns whether it has done so.
@@ -231,13 +257,21 @@ impl<'a> DocumentSync<'a> {
         }
         let version = self.admin.document_version().await?;
         let format = if self.format < FORMAT_NEEDED { self.admin.format().await? } else { self.format };
-        let is_stale = format != self.format || version != self.gateway.version || now >= self.next_reload;
+        let is_stale = format != self.format
+            || version != self.gateway.version
+            || now >= self.next_reload
+            || self.memory.has_recovered(self.admin).await?;
         if is_stale {
+            // The other calls make the node allocate memory, so the measurement comes first.
+            if !self.memory.is_current {
+                self.memory.measure(self.admin).await?;
+            }
             let (secrets, (shared_policies, mut active), ()) = tokio::try_join!(
                 self.admin.secret_names(),
                 self.admin.active_document(),
                 self.instances.reload()
             )?;
+            self.memory.exhausted_at = None;
             (self.format, active.lacks_format_9) = (format, format < 9);
             let rejections = Rejections::beside(active);
             self.gateway = GatewayState { version, has_checked_part: false, shared_policies, rejections };
@@ -286,19 +320,25 @@ impl<'a> DocumentSync<'a> {
     }
 
     /// Returns the active version and a bound of the part's size. Returns `None` if entries were refused, in which case the objects
-    /// must be translated again.
-    async fn apply(&mut self, part: &Part) -> SyncResult<Option<(u64, Size)>> {
+    /// must be translated again. `changed` is the size of the entries that `patch` sets, or that of the whole part without a patch.
+    async fn apply(
+        &mut self,
+        part: &Part,
+        patch: Option<Value>,
+        changed: Size,
+    ) -> SyncResult<Option<(u64, Size)>> {
         let (routes, started_at) = (part.routes.len(), Instant::now());
-        let (mut patch, mut size_max) = (None, None);
+        let mut size_max = changed;
         if let Some(applied) = &self.applied {
             if self.gateway.has_checked_part && applied.part.has_same_document(part) {
                 self.lacks_memory_since = None;
                 return Ok(Some((applied.version, applied.size_max)));
             }
-            patch = patch_between_parts(&applied.part, part);
-            size_max = patch.as_ref().map(|patch| applied.size_max + Size::of_document(&patch["set"]));
+            if patch.is_some() {
+                let bound = applied.size_max + changed;
+                size_max = if bound.leaves_headroom() { bound } else { Size::of_part(part) };
+            }
         }
-        let size_max = size_max.filter(|size| size.leaves_headroom()).unwrap_or_else(|| Size::of_part(part));
         if !size_max.leaves_headroom() && self.rejections_at_limit().await?.shrink_to_limit(part) {
             return Ok(None);
         }
@@ -311,10 +351,12 @@ impl<'a> DocumentSync<'a> {
                     Err(refusal) if refusal.is_out_of_memory() => {
                         let is_lasting =
                             self.lacks_memory_since.get_or_insert(started_at).elapsed() >= LASTING_SHORTAGE;
+                        let budget = self.memory.measure(self.admin).await?;
                         let is_relieved = self.rejections_at_limit().await?.relieve_memory(
                             &active.part,
                             part,
                             &patch,
+                            budget.map_or(0, MemoryBudget::excess_part_bytes),
                             is_lasting,
                         );
                         self.applied = applied;

@@ -62,16 +62,22 @@ impl ActiveDocument {
 
     /// Returns whether the active part uses the stored secret `name`, or an earlier value of the same object.
     pub fn uses_version_of(&self, name: &str) -> bool {
-        let prefix = label_prefix_of(name).unwrap_or(name);
-        [&self.key_pairs, &self.other_secrets]
-            .into_iter()
-            .any(|names| !versions(names, prefix, name.len()).is_empty())
+        self.has_key_pair_version_of(name) || has_version_of(&self.other_secrets, name)
+    }
+
+    /// Like [`Self::uses_version_of`], for certificates alone.
+    pub fn has_key_pair_version_of(&self, name: &str) -> bool {
+        has_version_of(&self.key_pairs, name)
     }
 
     /// Returns the stored passwords or CA certificates with this label, or `None` if there are none or several.
     pub fn other_secret_labelled(&self, label: &str) -> Option<&String> {
         if let [name] = names_with_label(&self.other_secrets, label)[..] { Some(name) } else { None }
     }
+}
+
+fn has_version_of(names: &BTreeSet<String>, name: &str) -> bool {
+    !versions(names, label_prefix_of(name).unwrap_or(name), name.len()).is_empty()
 }
 
 fn names_with_label<'a>(names: &'a BTreeSet<String>, label: &str) -> Vec<&'a String> {

@@ -32,7 +32,7 @@ const NAMESPACE_ROUTES_MAX: usize = 30_000;
 const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 /// The objects of a namespace count as small until they have this size together.
-const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100, expressions: 32 };
+pub(super) const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100, expressions: 32 };
 /// The limit of a part is divided by this number to get the reserve for small objects.
 const RESERVE_DIVISOR: usize = 5;
 /// The limit of a part is divided by this number to get the capacity that new objects leave for the edits of served objects.
@@ -41,11 +41,11 @@ const HEADROOM_DIVISOR: usize = 32;
 /// The size of a document or of one object's entries, in the units that the gateway limits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Size {
-    bytes: usize,
+    pub(super) bytes: usize,
     /// The number of references to stored secrets.
-    references: usize,
+    pub(super) references: usize,
     /// The number of keys with regular expressions, which need far more of the nodes' memory than their text suggests.
-    expressions: usize,
+    pub(super) expressions: usize,
 }
 
 impl Size {
@@ -54,6 +54,12 @@ impl Size {
 
     pub fn of_part(part: &Part) -> Self {
         Self::of_document(&part.complete_document().to_json())
+    }
+
+    /// Returns the size of the entries that a patch sets.
+    pub fn of_patch(patch: &Value) -> Self {
+        let is_empty = patch["set"].as_object().is_none_or(serde_json::Map::is_empty);
+        if is_empty { Self::default() } else { Self::of_document(&patch["set"]) }
     }
 
     pub fn of_document(document: &Value) -> Self {
@@ -74,7 +80,7 @@ impl Size {
         }
     }
 
-    fn fits_into(self, limit: Self) -> bool {
+    pub(super) fn fits_into(self, limit: Self) -> bool {
         self.bytes <= limit.bytes
             && self.references <= limit.references
             && self.expressions <= limit.expressions
@@ -209,11 +215,15 @@ impl Rejections {
     ///
     /// A patch contains every changed listener as a whole. If server names make up most of the patch, only their objects are left out,
     /// and in a lasting shortage also unchanged ones.
+    ///
+    /// If the active part has `excess_bytes` more than the memory budget allows, no listener can change, however small the patch is. New
+    /// certificates are then postponed, and other changes of a listener displace objects with that many bytes.
     pub(crate) fn relieve_memory(
         &mut self,
         active: &Part,
         part: &Part,
         patch: &Value,
+        excess_bytes: usize,
         is_lasting: bool,
     ) -> bool {
         let document = part.complete_document().to_json();
@@ -229,7 +239,7 @@ impl Rejections {
         }
         let mut new = changed.clone();
         new.retain(|owner, _| !growth_of(owner).is_served());
-        let patch_bytes = Size::of_document(&patch["set"]).bytes;
+        let patch_bytes = Size::of_patch(patch).bytes;
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes && self.retain_priorities(active, part) {
             return true;
         }
@@ -249,21 +259,24 @@ impl Rejections {
         if self.reject_larger_half(new) {
             return true;
         }
-        if resent.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes.max(patch_bytes / 2) {
-            changed.retain(|owner, _| resent.contains_key(owner));
-            return self.reject_larger_half(changed) || is_lasting && self.reject_larger_half(resent);
-        }
-        if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
-            return self.reject_larger_half(changed);
-        }
+        let (old, new) = (&active.document, &part.document);
+        let freed_bytes =
+            if excess_bytes > 0 && (old.listeners != new.listeners || old.certificates != new.certificates) {
+                if self.postpone_certificates(part) {
+                    return true;
+                }
+                excess_bytes
+            } else if resent.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes.max(patch_bytes / 2) {
+                changed.retain(|owner, _| resent.contains_key(owner));
+                return self.reject_larger_half(changed) || is_lasting && self.reject_larger_half(resent);
+            } else if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
+                return self.reject_larger_half(changed);
+            } else {
+                patch_bytes
+            };
         let size = Size::of_document(&document);
-        is_lasting
-            && self.shrink_to(
-                Size { bytes: size.bytes.saturating_sub(patch_bytes), ..Size::PART_MAX },
-                part,
-                &document,
-                size,
-            )
+        let limit = Size { bytes: size.bytes.saturating_sub(freed_bytes), ..Size::PART_MAX };
+        is_lasting && self.shrink_to(limit, part, &document, size)
     }
 
     /// Returns a function that compares an object of `part` with the active part. Without an active part, all objects are new.
@@ -271,7 +284,7 @@ impl Rejections {
         let nothing = ServedEntries::default();
         let by_owner =
             self.active.served_entries.as_ref().unwrap_or(&nothing).growth_by_owner(part, document);
-        move |owner| by_owner.get(owner).copied().unwrap_or(Growth::New)
+        move |owner| by_owner.get(owner).map_or(Growth::New, |(growth, _)| *growth)
     }
 
     /// Keeps the priorities from before storage format 9, because their removal would rewrite all routes of their listeners.
@@ -425,7 +438,7 @@ fn excess_objects(claims: &[Claim<'_>], capacity: Size) -> Vec<usize> {
 }
 
 /// Returns the size of each object's routes and server names, with the other entries that no older object uses.
-fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, Size> {
+pub(super) fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, Size> {
     let spec = &part.document;
     // Each item has the owner, and a path to an entry of the JSON document.
     let mut entries: Vec<(&Owner, [&str; 2])> = Vec::new();

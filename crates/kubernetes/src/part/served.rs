@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::output::Part;
+use super::output::{Part, ServerNameClaim};
 use crate::resources::object::Owner;
 
 /// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
@@ -61,13 +61,22 @@ impl ServedEntries {
         }
     }
 
-    /// Returns the size of the listeners of each Gateway that has none in the active part. `document` is the JSON of `part`.
+    /// Returns the size of the listeners of each Gateway that has none in the active part, without the server names of other objects.
+    /// `document` is the JSON of `part`.
     pub(super) fn new_gateways<'a>(&self, part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, usize> {
         let new = part
             .gateway_listeners
             .iter()
             .filter(|(_, names)| !names.iter().any(|name| self.listeners.contains(name)));
-        let bytes_of = |name: &String| document["listeners"].get(name).map_or(0, |own| own.to_string().len());
+        let mut claimed = HashMap::<&str, usize>::new();
+        for claim in &part.server_name_claims {
+            *claimed.entry(&claim.listener).or_default() +=
+                claim.server_name.len() + claimed_bytes(document, claim);
+        }
+        let bytes_of = |name: &String| {
+            let bytes = document["listeners"].get(name).map_or(0, |own| own.to_string().len());
+            bytes.saturating_sub(claimed.get(name.as_str()).copied().unwrap_or_default())
+        };
         let sizes = new.map(|(owner, names)| (&**owner, names.iter().map(bytes_of).sum()));
         sizes.filter(|(_, bytes)| *bytes > 0).collect()
     }
@@ -76,16 +85,19 @@ impl ServedEntries {
         self.expressions.contains(&(host.unwrap_or_default().to_owned(), regex.to_owned()))
     }
 
-    /// Returns the growth of each object that has entries in `part`. `document` is the JSON of that part.
-    pub(super) fn growth_by_owner<'a>(&self, part: &'a Part, document: &Value) -> HashMap<&'a Owner, Growth> {
+    /// Returns the growth of each object that has entries in `part`, and the bytes that it has added. `document` is the JSON of that part.
+    pub(super) fn growth_by_owner<'a>(
+        &self,
+        part: &'a Part,
+        document: &Value,
+    ) -> HashMap<&'a Owner, (Growth, usize)> {
         let by_label =
             route_bytes(document, |index, label| Some((part.routes[index].owner.as_deref()?, label)));
         let routes = by_label.into_iter().map(|((owner, label), bytes)| {
             (owner, bytes, self.bytes_by_label.get(label).copied().unwrap_or(0))
         });
         let server_names = part.server_name_claims.iter().map(|claim| {
-            let bytes =
-                document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len();
+            let bytes = claimed_bytes(document, claim);
             (&*claim.owner, bytes, if self.server_names.contains(&claim.server_name) { bytes } else { 0 })
         });
         let mut totals = HashMap::<&Owner, (usize, usize)>::new();
@@ -102,7 +114,7 @@ impl ServedEntries {
         let mut by_namespace = HashMap::<&str, usize>::new();
         let classify = |(added, owner, active): (usize, &'a Owner, usize)| {
             if active == 0 {
-                return (owner, Growth::New);
+                return (owner, (Growth::New, added));
             }
             let of_namespace = by_namespace.entry(&owner.id.name.namespace).or_default();
             *of_namespace += added;
@@ -111,10 +123,14 @@ impl ServedEntries {
                 1..=MODEST_GROWTH_BYTES_MAX => Growth::Modest,
                 _ => Growth::Large,
             };
-            (owner, growth)
+            (owner, (growth, added))
         };
         objects.into_iter().map(classify).collect()
     }
+}
+
+fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {
+    document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len()
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Adds an object that is newer than all earlier objects.
-fn add(state: &mut MockState, kind: &'static str, name: &str, mut object: Value) {
+pub fn add(state: &mut MockState, kind: &'static str, name: &str, mut object: Value) {
     let (namespace, name) = name.split_once('/').unwrap();
     let year = 2000 + state.objects.values().flatten().count();
     for (key, value) in
@@ -21,7 +21,7 @@ fn add(state: &mut MockState, kind: &'static str, name: &str, mut object: Value)
 }
 
 /// Returns servers on which the namespaces `saas` and `shop` each have the Gateway `edge` and the Service `web`.
-fn servers_with_two_teams() -> MockServers {
+pub fn servers_with_two_teams() -> MockServers {
     let servers = MockServers::start();
     servers.update(|state| {
         add(

@@ -10,6 +10,7 @@ mod external_auth;
 mod gateways;
 mod harness;
 mod ingress;
+mod memory_budget;
 mod mock_servers;
 mod permissions;
 mod routes;

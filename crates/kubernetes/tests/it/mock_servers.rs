@@ -15,6 +15,9 @@ use tempfile::NamedTempFile;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The memory that a node needs to compile one byte of an ordinary part.
+const MEMORY_PER_BYTE: usize = 60;
+
 #[derive(Debug, Default)]
 pub struct MockState {
     /// The Kubernetes objects, by the plural name of their kind.
@@ -47,6 +50,9 @@ pub struct MockState {
     pub server_names_per_write_max: Option<usize>,
     /// The total number of instances beyond which the gateway lacks memory.
     pub instances_max: Option<usize>,
+    /// The size in bytes of the largest part that the gateway can compile as a whole. Patches are accepted with this limit, and one that
+    /// changes only routes and services fits in any case.
+    pub compiled_bytes_max: Option<usize>,
     /// The messages of the events, each after the name of its object.
     pub events: Vec<String>,
     /// The lines that the controllers have logged.
@@ -215,6 +221,46 @@ impl MockState {
         limits.into_iter().any(|(limit, used)| limit.is_some_and(|limit| used > limit))
     }
 
+    /// Returns the size of the active part.
+    pub fn active_bytes(&self) -> usize {
+        self.parts.last().map_or(0, |part| part.to_string().len())
+    }
+
+    fn cannot_compile(&self, method: &str, part: &Value) -> bool {
+        let changes = |section: &str| self.parts.last().is_none_or(|active| active[section] != part[section]);
+        (method == "PUT" || changes("listeners") || changes("certificates"))
+            && self.compiled_bytes_max.is_some_and(|bytes_max| part.to_string().len() > bytes_max)
+    }
+
+    /// Applies a patch to the active part, but ignores the positions of routes.
+    fn patched_part(&self, patch: &Value) -> Value {
+        let mut part = self.parts.last().unwrap().clone();
+        for (section, removed) in patch["remove"].as_object().unwrap() {
+            let (removed, set) = (removed.as_array().unwrap(), &patch["set"][section]);
+            if let Some(routes) = part.get_mut(section).and_then(Value::as_array_mut) {
+                let new = set.as_array().cloned().unwrap_or_default();
+                routes.retain(|old| {
+                    !removed.contains(&old["name"]) && new.iter().all(|own| own["name"] != old["name"])
+                });
+                routes.extend(new);
+                continue;
+            }
+            for name in removed {
+                part[section].as_object_mut().unwrap().remove(name.as_str().unwrap());
+            }
+            for (name, entry) in set.as_object().into_iter().flatten() {
+                part[section][name] = entry.clone();
+            }
+        }
+        part
+    }
+
+    fn activate(&mut self, part: Value) -> (u16, Value) {
+        self.parts.push(part);
+        self.version += 1;
+        (200, json!({ "version": self.version, "changed": true }))
+    }
+
     fn respond_as_gateway(&mut self, method: &str, path: &str, query: &str, body: Value) -> (u16, Value) {
         if let Some(name) = path.strip_prefix("/v1/secrets/") {
             let reserved = if query.contains("keep_free") { 0 } else { self.reserved_secrets };
@@ -231,17 +277,27 @@ impl MockState {
             return (200, json!({}));
         }
         let written = if method == "PATCH" { &body["set"] } else { &body };
-        if self.lacks_memory_for(path, written) {
+        let patched = self.compiled_bytes_max.filter(|_| method == "PATCH").map(|_| self.patched_part(&body));
+        if self.lacks_memory_for(path, written)
+            || self.cannot_compile(method, patched.as_ref().unwrap_or(&body))
+        {
             return (
                 503,
                 json!({ "refusals": [{ "path": "", "problem": "not enough memory", "code": "out-of-memory" }] }),
             );
+        }
+        if let Some(part) = patched {
+            return self.activate(part);
         }
         if method == "PATCH" && self.routes_per_write_max.is_some() {
             return self.respond_as_gateway("PUT", path, query, written.clone());
         }
         match (method, path) {
             ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),
+            ("GET", "/v1/config/memory") => self.compiled_bytes_max.map_or((404, json!({})), |bytes_max| {
+                let (free, compile) = (bytes_max * MEMORY_PER_BYTE, self.active_bytes() * MEMORY_PER_BYTE);
+                (200, json!({ "limit_bytes": free * 2, "free_bytes": free, "compile_bytes": compile }))
+            }),
             ("GET", "/v1/cluster") => (200, json!({ "format": 9 })),
             ("GET", "/v1/secrets") => {
                 (200, self.secrets.iter().map(|name| json!({ "name": name })).collect())
@@ -259,9 +315,7 @@ impl MockState {
                         json!({ "path": format!("routes[{index}]"), "problem": "too large together" });
                     return (422, json!({ "problems": [problem] }));
                 }
-                self.parts.push(body);
-                self.version += 1;
-                (200, json!({ "version": self.version, "changed": true }))
+                self.activate(body)
             }
             ("PUT", _) => {
                 self.instances.insert(path.split('/').nth(3).unwrap().to_owned(), body["instances"].clone());

@@ -7,7 +7,7 @@ use crate::{
     mock_servers::{MockServers, MockState},
 };
 
-fn key_pair() -> Value {
+pub fn key_pair() -> Value {
     let pair = rcgen::generate_simple_self_signed(["*.shop.test".to_owned()]).unwrap();
     json!({ "tls.crt": pair.cert.pem(), "tls.key": pair.signing_key.serialize_pem() })
 }

@@ -1,0 +1,182 @@
+//! One team's growth leaves the nodes enough memory to compile the whole document, which another team's renewal needs.
+
+use serde_json::{Value, json};
+
+use crate::{
+    capacity::{add, servers_with_two_teams},
+    ingress::fixture::manifest,
+    mock_servers::{MockServers, MockState},
+    secret_store::key_pair,
+};
+
+const COMPILED_BYTES_MAX: usize = 400 << 10;
+
+/// Adds an Ingress with the host `NAMESPACE-NAME.shop.test`, whose certificate is in the Secret of the same name if it has `tls`.
+fn add_ingress(state: &mut MockState, name: &str, paths: usize, tls: bool) {
+    let mut ingress = manifest(&format!("Prefix {}.shop.test/ web", name.replace('/', "-")), &[]);
+    let list = &mut ingress["spec"]["rules"][0]["http"]["paths"];
+    let path =
+        |number| json!({ "path": format!("/{number}"), "pathType": "Prefix", "backend": list[0]["backend"] });
+    *list = (0..paths).map(path).collect();
+    if tls {
+        ingress["spec"]["tls"] = json!([{ "secretName": name.split_once('/').unwrap().1 }]);
+    }
+    add(state, "ingresses", name, ingress);
+}
+
+fn add_customers(state: &mut MockState) {
+    (0..100).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 25, false));
+}
+
+/// Returns servers whose gateway serves the shop's Ingress with its first certificate.
+fn servers_with_a_shop(prepare: impl FnOnce(&mut MockState)) -> MockServers {
+    let servers = servers_with_two_teams();
+    servers.update(|state| {
+        state.compiled_bytes_max = Some(COMPILED_BYTES_MAX);
+        let annotations = json!({ "ingressclass.kubernetes.io/is-default-class": "true" });
+        let spec = json!({ "controller": "gogate.dev/ingress-controller" });
+        add(
+            state,
+            "ingressclasses",
+            "/gogate",
+            json!({ "metadata": { "annotations": annotations }, "spec": spec }),
+        );
+        add(state, "secrets", "shop/web", json!({ "stringData": key_pair() }));
+        add_ingress(state, "shop/web", 1, true);
+        prepare(state);
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        !state.parts.is_empty() && certificate_of(state, "shop-web.shop.test").is_string()
+    });
+    servers
+}
+
+fn renew_shop_certificate(state: &mut MockState) {
+    state.objects.get_mut("secrets").unwrap()[0]["stringData"] = key_pair();
+}
+
+fn certificate_of(state: &MockState, host: &str) -> Value {
+    state.parts.last().unwrap()["listeners"]["k8s.ingress-https"]["server_names"][host]["certificates"][0]
+        .clone()
+}
+
+fn serves(state: &MockState, host: &str) -> bool {
+    state.parts.last().unwrap()["routes"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .any(|route| route["match"]["host"] == host)
+}
+
+fn has_event(state: &MockState, name: &str, text: &str) -> bool {
+    state.events.iter().any(|event| event.starts_with(&format!("\"{name}\"")) && event.contains(text))
+}
+
+/// Checks that the shop can renew its certificate and add a host with TLS after `grow` has filled the nodes.
+fn assert_shop_can_change_listeners(
+    grow: fn(&mut MockState),
+    is_left_out: fn(&MockState) -> bool,
+) -> MockServers {
+    let servers = servers_with_a_shop(|_| ());
+    servers.update(grow);
+    let controller = servers.start_controller();
+    servers.wait_until(is_left_out);
+    drop(controller);
+    let old = servers.update(|state| {
+        renew_shop_certificate(state);
+        add(state, "secrets", "shop/blog", json!({ "stringData": key_pair() }));
+        add_ingress(state, "shop/blog", 1, true);
+        certificate_of(state, "shop-web.shop.test")
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        certificate_of(state, "shop-web.shop.test") != old
+            && certificate_of(state, "shop-blog.shop.test").is_string()
+    });
+    servers.update(|state| {
+        assert!(serves(state, "shop-web.shop.test") && state.active_bytes() <= COMPILED_BYTES_MAX);
+    });
+    servers
+}
+
+#[test]
+fn plain_ingresses_leave_memory_for_the_listener_changes_of_another_namespace() {
+    let servers = assert_shop_can_change_listeners(add_customers, |state| has_event(state, "n99", "memory"));
+    servers
+        .update(|state| assert!(serves(state, "saas-n0.shop.test") && !serves(state, "saas-n99.shop.test")));
+}
+
+#[test]
+fn new_gateways_leave_memory_for_the_listener_changes_of_another_namespace() {
+    let add_gateways = |state: &mut MockState| {
+        for gateway in 0..40 {
+            let listener = |number| {
+                let hostname = format!("customer-{number}.{}.group-{gateway}.test", "x".repeat(60));
+                json!({ "name": format!("l{number}"), "protocol": "TLS", "port": 443, "hostname": hostname, "tls": { "mode": "Passthrough" } })
+            };
+            let spec =
+                json!({ "gatewayClassName": "gogate", "listeners": Vec::from_iter((0..64).map(listener)) });
+            add(state, "gateways", &format!("saas/n{gateway}"), json!({ "spec": spec }));
+        }
+    };
+    let servers = assert_shop_can_change_listeners(add_gateways, |state| {
+        state.parts.last().unwrap().to_string().contains("group-0.")
+    });
+    servers.update(|state| assert!(!state.parts.last().unwrap().to_string().contains("group-39.")));
+}
+
+#[test]
+fn the_certificates_of_served_ingresses_are_not_stored_beyond_the_budget() {
+    let servers = servers_with_a_shop(|state| {
+        (0..30).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 14, true));
+    });
+    servers.update(|state| {
+        // The reserve for small namespaces is a sixth of this limit, which leaves the memory for a few certificates.
+        state.compiled_bytes_max = Some((state.active_bytes() + (5 << 10)) * 6 / 5);
+        (0..30).for_each(|number| {
+            add(state, "secrets", &format!("saas/n{number}"), json!({ "stringData": key_pair() }));
+        });
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n29", "memory is full"));
+    servers.update(|state| {
+        assert!(
+            certificate_of(state, "saas-n0.shop.test").is_string() && serves(state, "saas-n29.shop.test")
+        );
+        assert!(state.secrets.len() < 30, "{} secrets", state.secrets.len());
+    });
+}
+
+#[test]
+fn objects_that_were_left_out_are_served_soon_after_the_memory_limit_is_raised() {
+    let servers = servers_with_a_shop(|_| ());
+    servers.update(add_customers);
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n99", "memory"));
+    servers.update(|state| state.compiled_bytes_max = Some(10 * COMPILED_BYTES_MAX));
+    servers.wait_until(|state| serves(state, "saas-n99.shop.test"));
+}
+
+#[test]
+fn a_renewal_that_does_not_fit_after_the_memory_limit_is_lowered_holds_up_no_edit() {
+    let servers = servers_with_a_shop(|state| {
+        state.compiled_bytes_max = Some(10 * COMPILED_BYTES_MAX);
+        add_customers(state);
+    });
+    let old = servers.update(|state| {
+        state.compiled_bytes_max = Some(COMPILED_BYTES_MAX);
+        renew_shop_certificate(state);
+        let shop = &mut state.objects.get_mut("ingresses").unwrap()[0];
+        shop["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+        certificate_of(state, "shop-web.shop.test")
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "web", "the previous certificate is served"));
+    servers.update(|state| {
+        assert!(state.parts.last().unwrap().to_string().contains("192.0.2.0/24"));
+        assert!(serves(state, "saas-n99.shop.test"));
+        assert_eq!(certificate_of(state, "shop-web.shop.test"), old);
+    });
+}
