@@ -10,6 +10,7 @@ pub(crate) mod regex_limit;
 pub(crate) mod values;
 
 mod active;
+mod additions;
 mod backends;
 mod builder;
 mod cache;
@@ -27,6 +28,7 @@ pub(crate) mod sources;
 mod units;
 
 pub(crate) use active::ActiveDocument;
+pub(crate) use additions::FULL_MEMORY;
 pub(crate) use backends::{Backend, PortSelector};
 pub(crate) use builder::PartBuilder;
 pub use cache::TranslationCache;

@@ -7,12 +7,12 @@ use gogate_config::spec::{HeaderEditSpec, PolicySpec};
 use crate::{
     gateway, ingress,
     part::{
-        Part, PartBuilder, Rejections, TranslationCache,
+        FULL_MEMORY, Part, PartBuilder, Rejections, TranslationCache,
         limits::{RouteQuota, SECRETS_MAX},
     },
     resources::Snapshot,
     settings::Settings,
-    status::Feedback,
+    status::{Feedback, Warning},
 };
 
 /// The maximum number of times that refused entries are removed from one translation. Removing an entry can
@@ -76,7 +76,15 @@ impl Translator<'_> {
         let mut quota = RouteQuota::default();
         gateway::translate(&mut builder, &mut feedback, &mut quota);
         ingress::translate(&mut builder, &mut feedback, &mut quota);
-        Translation { part: builder.finish(), feedback }
+        let mut part = builder.finish();
+        feedback.warnings.extend(rejections.remove_postponed_routes(&mut part).into_iter().map(|object| {
+            Warning {
+                object,
+                reason: "Denied",
+                message: format!("the new hosts and paths are not served yet, because {FULL_MEMORY}"),
+            }
+        }));
+        Translation { part, feedback }
     }
 
     /// Translates all objects, and finds the invalid entries by local validation instead of calling a gateway.

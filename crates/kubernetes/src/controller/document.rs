@@ -205,7 +205,7 @@ impl<'a> DocumentSync<'a> {
             return Ok(false);
         };
         warn!(
-            "the gateway's memory is full, so new objects or certificates are left out; raise the memory limit of its nodes"
+            "the gateway's memory is full, so new routes or certificates are left out; raise the memory limit of its nodes"
         );
         self.memory.exhausted_at = Some(rest);
         Ok(true)

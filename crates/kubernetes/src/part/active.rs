@@ -42,16 +42,14 @@ impl ActiveDocument {
         self.key_pairs.clone_from(&part.key_pairs);
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
-        self.served_hosts.clear();
-        for (host, entry) in part.document.listeners.values().flat_map(|listener| &listener.server_names) {
-            for certificate in
-                entry.certificates.iter().filter_map(|name| part.document.certificates.get(name))
-            {
-                if let Some(Credential::Stored(pair)) = &certificate.key {
-                    self.served_hosts.insert((pair.clone(), host.clone()));
-                }
-            }
-        }
+        self.served_hosts =
+            served_hosts(part).map(|(pair, host)| (pair.to_owned(), host.to_owned())).collect();
+    }
+
+    /// Returns the key pairs of `part` that serve a host which already has a certificate.
+    pub fn successors_in<'a>(&self, part: &'a Part) -> HashSet<&'a str> {
+        let certified: HashSet<&str> = self.served_hosts.iter().map(|(_, host)| host.as_str()).collect();
+        served_hosts(part).filter(|(_, host)| certified.contains(host)).map(|(pair, _)| pair).collect()
     }
 
     /// Returns the stored secret with the certificate and key that the active part has from a TLS Secret. The value cannot be read
@@ -74,6 +72,17 @@ impl ActiveDocument {
     pub fn other_secret_labelled(&self, label: &str) -> Option<&String> {
         if let [name] = names_with_label(&self.other_secrets, label)[..] { Some(name) } else { None }
     }
+}
+
+/// Returns the name of each stored key pair of `part` with each host for which it is served.
+fn served_hosts(part: &Part) -> impl Iterator<Item = (&str, &str)> {
+    let server_names = part.document.listeners.values().flat_map(|listener| &listener.server_names);
+    server_names.flat_map(move |(host, entry)| {
+        entry.certificates.iter().filter_map(move |name| match &part.document.certificates.get(name)?.key {
+            Some(Credential::Stored(pair)) => Some((pair.as_str(), host.as_str())),
+            _ => None,
+        })
+    })
 }
 
 fn has_version_of(names: &BTreeSet<String>, name: &str) -> bool {

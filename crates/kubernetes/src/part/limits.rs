@@ -43,7 +43,7 @@ const HEADROOM_DIVISOR: usize = 32;
 pub(crate) struct Size {
     pub(super) bytes: usize,
     /// The number of references to stored secrets.
-    pub(super) references: usize,
+    references: usize,
     /// The number of keys with regular expressions, which need far more of the nodes' memory than their text suggests.
     pub(super) expressions: usize,
 }
@@ -51,6 +51,10 @@ pub(crate) struct Size {
 impl Size {
     /// A document may have 16,000 references. The rest is for the operator's parts.
     const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000, expressions: usize::MAX };
+
+    pub(super) fn of_bytes(bytes: usize) -> Self {
+        Self { bytes, ..Self::default() }
+    }
 
     pub fn of_part(part: &Part) -> Self {
         Self::of_document(&part.complete_document().to_json())
@@ -217,7 +221,7 @@ impl Rejections {
     /// and in a lasting shortage also unchanged ones.
     ///
     /// If the active part has `excess_bytes` more than the memory budget allows, no listener can change, however small the patch is. New
-    /// certificates are then postponed, and other changes of a listener displace objects with that many bytes.
+    /// certificates are then postponed, and other changes of a listener displace that many bytes of the largest namespace.
     pub(crate) fn relieve_memory(
         &mut self,
         active: &Part,
@@ -260,23 +264,40 @@ impl Rejections {
             return true;
         }
         let (old, new) = (&active.document, &part.document);
-        let freed_bytes =
-            if excess_bytes > 0 && (old.listeners != new.listeners || old.certificates != new.certificates) {
-                if self.postpone_certificates(part) {
-                    return true;
-                }
-                excess_bytes
-            } else if resent.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes.max(patch_bytes / 2) {
-                changed.retain(|owner, _| resent.contains_key(owner));
-                return self.reject_larger_half(changed) || is_lasting && self.reject_larger_half(resent);
-            } else if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
-                return self.reject_larger_half(changed);
-            } else {
-                patch_bytes
-            };
+        if excess_bytes > 0 && (old.listeners != new.listeners || old.certificates != new.certificates) {
+            return self.postpone_certificates(part)
+                || is_lasting
+                    && self.reject_from_largest_namespace(sizes_by_owner(part, &document), excess_bytes);
+        }
+        if resent.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes.max(patch_bytes / 2) {
+            changed.retain(|owner, _| resent.contains_key(owner));
+            return self.reject_larger_half(changed) || is_lasting && self.reject_larger_half(resent);
+        }
+        if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
+            return self.reject_larger_half(changed);
+        }
         let size = Size::of_document(&document);
-        let limit = Size { bytes: size.bytes.saturating_sub(freed_bytes), ..Size::PART_MAX };
+        let limit = Size { bytes: size.bytes.saturating_sub(patch_bytes), ..Size::PART_MAX };
         is_lasting && self.shrink_to(limit, part, &document, size)
+    }
+
+    /// Rejects objects with at least `bytes`. Each is the newest object of the namespace that is the largest at that point.
+    fn reject_from_largest_namespace(&mut self, sizes: BTreeMap<&Owner, Size>, mut bytes: usize) -> bool {
+        let mut by_namespace = BTreeMap::<&str, (usize, Vec<_>)>::new();
+        for (owner, size) in sizes {
+            let (sum, objects) = by_namespace.entry(&owner.id.name.namespace).or_default();
+            *sum += size.bytes;
+            objects.push((owner, size.bytes));
+        }
+        let mut has_progress = false;
+        while let Some((sum, objects)) =
+            by_namespace.values_mut().max_by_key(|(sum, _)| *sum).filter(|_| bytes > 0)
+        {
+            let Some((owner, own_bytes)) = objects.pop() else { break };
+            has_progress |= self.record_oversized(owner);
+            (*sum, bytes) = (*sum - own_bytes, bytes.saturating_sub(own_bytes));
+        }
+        has_progress
     }
 
     /// Returns a function that compares an object of `part` with the active part. Without an active part, all objects are new.

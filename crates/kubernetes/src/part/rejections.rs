@@ -30,6 +30,8 @@ pub struct Rejections {
     has_excess_expressions: bool,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
+    /// The new routes of served objects for which the nodes lack the memory, by name.
+    pub(super) postponed_routes: HashMap<Option<String>, RouteSpec>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
@@ -158,7 +160,7 @@ impl Rejections {
     }
 
     pub(crate) fn has_oversized_objects(&self) -> bool {
-        !self.oversized.is_empty() || self.has_excess_expressions
+        !self.oversized.is_empty() || self.has_excess_expressions || !self.postponed_routes.is_empty()
     }
 
     pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {

@@ -13,7 +13,7 @@ use super::output::{Part, ServerNameClaim};
 use crate::resources::object::Owner;
 
 /// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
-const MODEST_GROWTH_BYTES_MAX: usize = 64 << 10;
+pub(super) const MODEST_GROWTH_BYTES_MAX: usize = 64 << 10;
 
 /// How an object compares with its version in the active part. The earlier variants take precedence at a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +35,11 @@ impl Growth {
 #[derive(Default)]
 pub(crate) struct ServedEntries {
     bytes_by_label: HashMap<String, usize>,
+    routes_by_label: HashMap<String, usize>,
+    /// The listeners and the match of each route.
+    matches: HashSet<String>,
+    /// The hosts of the routes that forward requests. A route without a host has the empty name.
+    forwarded_hosts: HashSet<String>,
     listeners: HashSet<String>,
     server_names: HashSet<String>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
@@ -46,10 +51,17 @@ impl ServedEntries {
         let listeners = active["listeners"].as_object().into_iter().flat_map(|all| all.values());
         let server_names = listeners.filter_map(|listener| listener["server_names"].as_object());
         let expression = |route: &Value| {
-            let host = route["match"]["host"].as_str().unwrap_or_default();
-            Some((host.to_owned(), route["match"]["path_regex"].as_str()?.to_owned()))
+            Some((host_of(route).to_owned(), route["match"]["path_regex"].as_str()?.to_owned()))
         };
+        let mut routes_by_label = HashMap::new();
+        for label in items(&active["routes"]).filter_map(label_of) {
+            *routes_by_label.entry(label.to_owned()).or_default() += 1;
+        }
+        let forwarding = items(&active["routes"]).filter(|route| forwards(route));
         Self {
+            routes_by_label,
+            matches: items(&active["routes"]).map(match_of).collect(),
+            forwarded_hosts: forwarding.map(|route| host_of(route).to_owned()).collect(),
             expressions: items(&active["routes"]).filter_map(expression).collect(),
             listeners: active["listeners"]
                 .as_object()
@@ -81,6 +93,25 @@ impl ServedEntries {
         sizes.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
+    /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
+    pub(super) fn has_match_of(&self, route: &Value) -> bool {
+        self.matches.contains(&match_of(route))
+    }
+
+    /// Returns whether an active route may forward requests for the host of `route`.
+    pub(super) fn may_forward_host_of(&self, route: &Value) -> bool {
+        let host = host_of(route);
+        let wildcards = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
+        wildcards.chain([host.to_owned(), String::new()]).any(|name| self.forwarded_hosts.contains(&name))
+    }
+
+    /// Returns whether the `routes` of one object still have all the matches that the object has in the active part.
+    pub(super) fn retains_matches(&self, routes: &[&Value]) -> bool {
+        let labels: HashSet<_> = routes.iter().filter_map(|route| label_of(route)).collect();
+        let active: usize = labels.into_iter().filter_map(|label| self.routes_by_label.get(label)).sum();
+        routes.iter().filter(|route| self.has_match_of(route)).count() >= active
+    }
+
     pub(super) fn has_expression(&self, host: Option<&str>, regex: &str) -> bool {
         self.expressions.contains(&(host.unwrap_or_default().to_owned(), regex.to_owned()))
     }
@@ -105,6 +136,17 @@ impl ServedEntries {
             let (new, active) = totals.entry(owner).or_default();
             *new += bytes;
             *active += active_bytes;
+        }
+        // A renamed rule or object has another label, but the same matches.
+        let mut matched = HashMap::<&Owner, usize>::new();
+        for (own, route) in part.routes.iter().zip(items(&document["routes"])) {
+            if let Some(owner) = own.owner.as_deref().filter(|_| forwards(route) && self.has_match_of(route))
+            {
+                *matched.entry(owner).or_default() += route.to_string().len();
+            }
+        }
+        for (owner, bytes) in matched {
+            totals.entry(owner).and_modify(|(_, active)| *active = bytes.max(*active));
         }
         let mut objects: Vec<_> = totals
             .into_iter()
@@ -133,20 +175,37 @@ fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {
     document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len()
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+/// Returns whether a route sends requests to a service, instead of responding itself.
+pub(super) fn forwards(route: &Value) -> bool {
+    !route["service"].is_null() || !route["split"].is_null()
+}
+
+fn host_of(route: &Value) -> &str {
+    route["match"]["host"].as_str().unwrap_or_default()
+}
+
+fn match_of(route: &Value) -> String {
+    format!("{}{}", route["listeners"], route["match"])
+}
+
+/// Returns the name of a route without the hash. It contains the name of the route's object.
+fn label_of(route: &Value) -> Option<&str> {
+    Some(route["name"].as_str()?.rsplit_once('.')?.0)
+}
+
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Adds up the sizes of a document's routes, with the policies and services that they use. `group_of` receives the index of a route
-/// and its label, which is its name without the hash and contains the name of its object.
+/// and its label.
 fn route_bytes<'a, G: Clone + Eq + Hash>(
     document: &'a Value,
     group_of: impl Fn(usize, &'a str) -> Option<G>,
 ) -> HashMap<G, usize> {
     let (mut sizes, mut counted) = (HashMap::<G, usize>::new(), HashSet::new());
     for (index, route) in items(&document["routes"]).enumerate() {
-        let label = route["name"].as_str().and_then(|name| name.rsplit_once('.'));
-        let Some(group) = label.and_then(|(label, _hash)| group_of(index, label)) else { continue };
+        let Some(group) = label_of(route).and_then(|label| group_of(index, label)) else { continue };
         let mut bytes = route.to_string().len();
         for target in items(&route["split"]).chain([route]) {
             let policies = items(&target["policies"]).map(|name| ("policies", name));

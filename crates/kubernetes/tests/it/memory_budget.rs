@@ -129,22 +129,22 @@ fn new_gateways_leave_memory_for_the_listener_changes_of_another_namespace() {
 #[test]
 fn the_certificates_of_served_ingresses_are_not_stored_beyond_the_budget() {
     let servers = servers_with_a_shop(|state| {
-        (0..30).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 14, true));
+        (0..60).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 7, true));
     });
     servers.update(|state| {
         // The reserve for small namespaces is a sixth of this limit, which leaves the memory for a few certificates.
         state.compiled_bytes_max = Some((state.active_bytes() + (5 << 10)) * 6 / 5);
-        (0..30).for_each(|number| {
+        (0..60).for_each(|number| {
             add(state, "secrets", &format!("saas/n{number}"), json!({ "stringData": key_pair() }));
         });
     });
     let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "n29", "memory is full"));
+    servers.wait_until(|state| has_event(state, "n59", "memory is full"));
     servers.update(|state| {
         assert!(
-            certificate_of(state, "saas-n0.shop.test").is_string() && serves(state, "saas-n29.shop.test")
+            certificate_of(state, "saas-n0.shop.test").is_string() && serves(state, "saas-n59.shop.test")
         );
-        assert!(state.secrets.len() < 30, "{} secrets", state.secrets.len());
+        assert!(state.secrets.len() < 60, "{} secrets", state.secrets.len());
     });
 }
 
@@ -179,4 +179,114 @@ fn a_renewal_that_does_not_fit_after_the_memory_limit_is_lowered_holds_up_no_edi
         assert!(serves(state, "saas-n99.shop.test"));
         assert_eq!(certificate_of(state, "shop-web.shop.test"), old);
     });
+}
+
+/// Returns servers on which the large namespace `saas` has the Ingresses `n0` to `n19`, and no memory is left for any namespace.
+fn full_servers(prepare: impl FnOnce(&mut MockState)) -> MockServers {
+    let servers = servers_with_a_shop(|state| {
+        (0..20).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 20, false));
+        prepare(state);
+    });
+    servers.update(|state| state.reported_bytes_max = Some(state.active_bytes() / 2));
+    servers
+}
+
+fn ingress<'a>(state: &'a mut MockState, name: &str) -> &'a mut Value {
+    let ingresses = state.objects.get_mut("ingresses").unwrap();
+    ingresses.iter_mut().find(|own| own["metadata"]["name"] == name).unwrap()
+}
+
+fn route_for<'a>(state: &'a MockState, host: &str, path: &str) -> Option<&'a Value> {
+    let routes = state.parts.last().unwrap()["routes"].as_array().unwrap();
+    routes.iter().find(|route| route["match"]["host"] == host && route["match"]["path_prefix"] == path)
+}
+
+#[test]
+fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_protect_a_served_host() {
+    let servers = full_servers(|state| {
+        ingress(state, "n1")["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+    });
+    servers.update(|state| {
+        for name in ["n0", "n1"] {
+            let rules = ingress(state, name)["spec"]["rules"].as_array_mut().unwrap();
+            let paths = rules[0]["http"]["paths"].as_array_mut().unwrap();
+            paths.push(json!({ "path": "/new", "pathType": "Prefix", "backend": paths[0]["backend"] }));
+            rules.push(json!({ "host": format!("new-{name}.test"), "http": rules[0]["http"] }));
+        }
+        ingress(state, "n2")["spec"]["rules"][0]["http"]["paths"][0]["path"] = json!("/renamed");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n0", "new hosts and paths are not served"));
+    servers.update(|state| {
+        for (host, path, is_served) in [
+            ("saas-n0.shop.test", "/0", true),
+            ("saas-n0.shop.test", "/new", false),
+            ("new-n0.test", "/0", false),
+            ("saas-n1.shop.test", "/new", true),
+            ("new-n1.test", "/0", false),
+            ("saas-n2.shop.test", "/renamed", true),
+        ] {
+            assert_eq!(route_for(state, host, path).is_some(), is_served, "{host}{path}");
+        }
+    });
+}
+
+#[test]
+fn a_certificate_can_be_replaced_by_another_secret_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
+        for name in (0..55).map(|number| format!("saas/t{number}")) {
+            add(state, "secrets", &name, json!({ "stringData": key_pair() }));
+            add_ingress(state, &name, 1, true);
+        }
+    });
+    servers.update(|state| {
+        add(state, "secrets", "saas/new", json!({ "stringData": key_pair() }));
+        add_ingress(state, "saas/new", 1, true);
+        for (namespace, name) in [("shop", "web"), ("saas", "t0")] {
+            add(state, "secrets", &format!("{namespace}/next"), json!({ "stringData": key_pair() }));
+            ingress(state, name)["spec"]["tls"][0]["secretName"] = json!("next");
+        }
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        ["shop-web.shop.test", "saas-t0.shop.test"]
+            .iter()
+            .all(|host| certificate_of(state, host).to_string().contains(".next."))
+    });
+}
+
+#[test]
+fn a_served_host_gets_a_protected_path_and_a_challenge_when_the_memory_is_full() {
+    let servers = full_servers(|_| ());
+    let (host, challenge) = ("saas-n0.shop.test", "/.well-known/acme-challenge/token");
+    servers.update(|state| {
+        for (name, path) in [("saas/admin", "/admin"), ("saas/solver", challenge), ("saas/open", "/open")] {
+            add(state, "ingresses", name, manifest(&format!("Prefix {host}{path} web"), &[]));
+        }
+        ingress(state, "admin")["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "open", "memory"));
+    servers.update(|state| {
+        for path in ["/0", "/admin", challenge] {
+            assert!(route_for(state, host, path).unwrap()["service"].is_string(), "{path}");
+        }
+    });
+}
+
+#[test]
+fn a_renamed_rule_stays_served_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        let rule = json!({ "backendRefs": [{ "name": "web", "port": 80 }] });
+        let spec = json!({ "parentRefs": [{ "name": "edge" }], "hostnames": ["api.test"], "rules": [rule] });
+        add(state, "httproutes", "saas/api", json!({ "spec": spec }));
+    });
+    servers.update(|state| {
+        state.objects.get_mut("httproutes").unwrap()[0]["spec"]["rules"][0]["name"] = json!("main");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().unwrap().to_string().contains("saas.api.main"));
 }

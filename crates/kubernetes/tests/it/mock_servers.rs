@@ -53,6 +53,8 @@ pub struct MockState {
     /// The size in bytes of the largest part that the gateway can compile as a whole. Patches are accepted with this limit, and one that
     /// changes only routes and services fits in any case.
     pub compiled_bytes_max: Option<usize>,
+    /// The size that the gateway reports in place of `compiled_bytes_max`. A real node reports less than it can compile.
+    pub reported_bytes_max: Option<usize>,
     /// The messages of the events, each after the name of its object.
     pub events: Vec<String>,
     /// The lines that the controllers have logged.
@@ -295,6 +297,7 @@ impl MockState {
         match (method, path) {
             ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),
             ("GET", "/v1/config/memory") => self.compiled_bytes_max.map_or((404, json!({})), |bytes_max| {
+                let bytes_max = self.reported_bytes_max.unwrap_or(bytes_max);
                 let (free, compile) = (bytes_max * MEMORY_PER_BYTE, self.active_bytes() * MEMORY_PER_BYTE);
                 (200, json!({ "limit_bytes": free * 2, "free_bytes": free, "compile_bytes": compile }))
             }),
