@@ -17,12 +17,9 @@ const MEMORY_PER_SECRET_BYTE: usize = 12;
 /// The assumed size of a deferred secret. An RSA key with a chain of three certificates has this size.
 const DEFERRED_SECRET_BYTES: usize = 5 << 10;
 
-/// Large namespaces leave the memory limit divided by this number to the small ones.
-const RESERVE_DIVISOR: i64 = 12;
-
-/// Small namespaces may exceed the budget by the memory limit divided by this number, because a node's memory varies by that much between
-/// measurements. The budget ends at 80 % of the limit, whereas a node refuses to compile a document only above 91 %.
-const OVERDRAFT_DIVISOR: i64 = 16;
+/// Large namespaces leave the memory limit divided by this number to the small ones. It exceeds the amount by which a node's memory varies
+/// between measurements.
+const RESERVE_DIVISOR: i64 = 8;
 
 /// The objects that were left out are tried again when the memory limit divided by this number has become free.
 const RETRY_DIVISOR: i64 = 32;
@@ -41,24 +38,19 @@ impl MemoryBudget {
         self.free_bytes - self.compile_bytes
     }
 
-    /// Returns the spare memory at which a namespace must stop growing.
-    fn spare_bytes_min(self, is_small_namespace: bool) -> i64 {
-        if is_small_namespace {
-            -self.limit_bytes / OVERDRAFT_DIVISOR
-        } else {
-            self.limit_bytes / RESERVE_DIVISOR
-        }
+    /// Returns the spare memory that large namespaces must leave.
+    fn reserve_bytes(self) -> i64 {
+        self.limit_bytes / RESERVE_DIVISOR
     }
 
     /// Returns whether any namespace may add entries that need `bytes`, with a margin for what else has grown since the measurement.
     pub fn easily_covers(self, bytes: usize) -> bool {
-        2 * bytes as i64 <= self.spare_bytes() - self.spare_bytes_min(false)
+        2 * bytes as i64 <= self.spare_bytes() - self.reserve_bytes()
     }
 
     /// Returns whether much more memory is available than in an `earlier` budget.
     pub fn has_grown_since(self, earlier: Self) -> bool {
-        self.spare_bytes()
-            > earlier.spare_bytes().max(self.spare_bytes_min(true)) + self.limit_bytes / RETRY_DIVISOR
+        self.spare_bytes() > earlier.spare_bytes().max(0) + self.limit_bytes / RETRY_DIVISOR
     }
 
     /// Returns by how many bytes the part must shrink to be within the budget.
@@ -73,7 +65,8 @@ impl MemoryBudget {
 
     /// Takes `bytes` from the budget if they fit.
     pub(super) fn take(&mut self, bytes: usize, is_small_namespace: bool) -> bool {
-        let fits = bytes as i64 <= self.spare_bytes() - self.spare_bytes_min(is_small_namespace);
+        let fits =
+            bytes as i64 <= self.spare_bytes() - if is_small_namespace { 0 } else { self.reserve_bytes() };
         self.charge(if fits { bytes } else { 0 });
         fits
     }

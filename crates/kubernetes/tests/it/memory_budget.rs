@@ -132,8 +132,8 @@ fn the_certificates_of_served_ingresses_are_not_stored_beyond_the_budget() {
         (0..60).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 7, true));
     });
     servers.update(|state| {
-        // The reserve for small namespaces is a sixth of this limit, which leaves the memory for a few certificates.
-        state.compiled_bytes_max = Some((state.active_bytes() + (5 << 10)) * 6 / 5);
+        // The reserve for small namespaces is a quarter of this limit, which leaves the memory for a few certificates.
+        state.compiled_bytes_max = Some((state.active_bytes() + (5 << 10)) * 4 / 3);
         (0..60).for_each(|number| {
             add(state, "secrets", &format!("saas/n{number}"), json!({ "stringData": key_pair() }));
         });
