@@ -124,7 +124,8 @@ impl<'a> Comparison<'a, '_> {
         indexes
     }
 
-    /// Returns whether the requests of a new route may go on as before. The requests of a protected route must not reach another service.
+    /// Returns whether the requests of a new route may go on as before. A protected route cannot wait, because an open route for its host
+    /// may be admitted at any time.
     fn can_wait(&self, route: &Value) -> bool {
         let is_open = |name: &Value| {
             let policy = name.as_str().and_then(|name| self.document["policies"][name].as_object());
@@ -132,9 +133,7 @@ impl<'a> Comparison<'a, '_> {
         };
         let mut policies =
             items(&route["split"]).chain([route]).flat_map(|target| items(&target["policies"]));
-        forwards(route)
-            && !route["match"].to_string().contains("acme-challenge")
-            && (policies.all(is_open) || !self.served.may_forward_host_of(route))
+        forwards(route) && !route["match"].to_string().contains("acme-challenge") && policies.all(is_open)
     }
 }
 

@@ -202,7 +202,7 @@ fn route_for<'a>(state: &'a MockState, host: &str, path: &str) -> Option<&'a Val
 }
 
 #[test]
-fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_protect_a_served_host() {
+fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_are_protected() {
     let servers = full_servers(|state| {
         ingress(state, "n1")["metadata"]["annotations"] =
             json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
@@ -224,7 +224,7 @@ fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_protect_a_ser
             ("saas-n0.shop.test", "/new", false),
             ("new-n0.test", "/0", false),
             ("saas-n1.shop.test", "/new", true),
-            ("new-n1.test", "/0", false),
+            ("new-n1.test", "/0", true),
             ("saas-n2.shop.test", "/renamed", true),
         ] {
             assert_eq!(route_for(state, host, path).is_some(), is_served, "{host}{path}");
