@@ -11,6 +11,7 @@ use std::{
 };
 
 use gogate::config;
+use gogate_cluster::state::FORMAT;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -80,6 +81,13 @@ impl TestCluster {
             cluster.start_node(node);
         }
         cluster.wait_until_ready();
+        // A new cluster raises its storage format only while all members respond, so a test must not stop a node before that.
+        if count > 1 {
+            eventually(READY_TIMEOUT, "the cluster has the newest storage format", || {
+                let format = cluster.status(0)?["format"].clone();
+                if format == FORMAT { Ok(()) } else { Err(format!("format {format}")) }
+            });
+        }
         cluster
     }
 
