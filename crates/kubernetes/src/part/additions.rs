@@ -1,6 +1,7 @@
 //! Decides which additions to the active part are left out when they exceed the [`MemoryBudget`].
 //!
-//! Whatever is served keeps working: an object loses only what it has added, and a certificate that replaces another is no addition.
+//! A new object is left out as a whole. A served object usually keeps its existing routes, and only its new, unprotected routes are
+//! postponed. A new certificate for a host that already has one is admitted, because the host would otherwise lose its certificate.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -136,7 +136,8 @@ impl Owner {
 
 /// Sorts objects by age and then by name. In a conflict, the earlier object in this order wins.
 ///
-/// The objects must come in the order of their tables: kind by kind, and by name within each kind.
+/// The caller must pass the objects grouped by kind, and sorted by name within each kind. Iterating over the snapshot's tables
+/// yields that order.
 pub(crate) fn oldest_first<'a, S>(objects: impl IntoIterator<Item = &'a Object<S>>) -> Vec<&'a Object<S>> {
     let mut objects: Vec<_> = objects.into_iter().map(|object| (object.created, object)).collect();
     // After a stable sort by age, only names of different kinds can be out of order.
