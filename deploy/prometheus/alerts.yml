@@ -205,3 +205,10 @@ groups:
         annotations:
           summary: "the Kubernetes controller {{ $labels.job }} is out of sync: changes of routes, certificates or endpoints do not reach the gateway"
           runbook: docs/operations/runbook.md#gogatecontrolleroutofsync
+      - alert: GogateControllerMemoryFull
+        expr: max by (job) (gogate_kubernetes_leader * gogate_kubernetes_memory_full) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the Kubernetes controller {{ $labels.job }} leaves out routes or certificates, because the gateway's memory is full"
+          runbook: docs/operations/runbook.md#gogatecontrollermemoryfull

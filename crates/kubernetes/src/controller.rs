@@ -87,6 +87,7 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
     let mut tasks = JoinSet::new();
     if let Some(address) = status_listen {
         let listener = bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))?;
+        info!(address = %listener.local_addr().unwrap_or(address), "serving health checks and metrics");
         tasks.spawn_local(Rc::clone(&metrics).serve(listener));
     }
     let context = Rc::new(WatchContext {

@@ -20,6 +20,7 @@ mod instance_limit;
 mod memory_budget;
 mod output;
 mod patch;
+mod postponed_routes;
 mod rejections;
 mod route_list;
 mod secrets;

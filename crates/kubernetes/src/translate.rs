@@ -77,13 +77,13 @@ impl Translator<'_> {
         gateway::translate(&mut builder, &mut feedback, &mut quota);
         ingress::translate(&mut builder, &mut feedback, &mut quota);
         let mut part = builder.finish();
-        feedback.warnings.extend(rejections.remove_postponed_routes(&mut part).into_iter().map(|object| {
-            Warning {
+        feedback.warnings.extend(rejections.postponed_routes.remove_from(&mut part).into_iter().map(
+            |object| Warning {
                 object,
                 reason: "Denied",
                 message: format!("the new hosts and paths are not served yet, because {FULL_MEMORY}"),
-            }
-        }));
+            },
+        ));
         Translation { part, feedback }
     }
 

@@ -180,12 +180,14 @@ impl<'a> DocumentSync<'a> {
             if self.relieve_instances(&part).await? {
                 continue;
             }
+            self.context.metrics.memory_full.set(self.memory.is_full().into());
             self.check_unreadable_kinds()?;
             let Some((version, size_max)) = self.apply(&part, patch, changed).await? else { continue };
             sender.send_replace(Rc::new(feedback));
             self.referenced.retain(&part.referenced);
             self.secrets.retain(&part);
             self.gateway.rejections.active.record(&part);
+            self.gateway.rejections.postponed_routes.forget_served(&part);
             let Part { document, routes, endpoint_sources, .. } = part;
             self.applied =
                 Some(AppliedPart { part: Part { document, routes, ..Part::default() }, version, size_max });
@@ -273,6 +275,7 @@ impl<'a> DocumentSync<'a> {
             )?;
             self.memory.exhausted_at = None;
             (self.format, active.lacks_format_9) = (format, format < 9);
+            active.removed_key_pairs = std::mem::take(&mut self.gateway.rejections.active.removed_key_pairs);
             let rejections = Rejections::beside(active);
             self.gateway = GatewayState { version, has_checked_part: false, shared_policies, rejections };
             self.secrets.reload(secrets, &mut self.gateway.rejections);

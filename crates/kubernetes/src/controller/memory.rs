@@ -43,6 +43,11 @@ impl MemoryGauge {
         Ok(budget)
     }
 
+    /// Returns whether something is left out for lack of memory, or whether the next renewal of a certificate may be.
+    pub fn is_full(&self) -> bool {
+        self.exhausted_at.is_some() || self.budget.is_some_and(|budget| budget.excess_part_bytes() > 0)
+    }
+
     /// Returns whether something that was left out may fit now.
     pub async fn has_recovered(&mut self, admin: &AdminApi) -> Result<bool, Error> {
         let Some(earlier) = self.exhausted_at else { return Ok(false) };

@@ -21,6 +21,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Metrics {
     pub leader: IntGauge,
     pub in_sync: IntGauge,
+    pub memory_full: IntGauge,
     pub routes: IntGauge,
     pub gateway_errors: IntCounter,
     pub kubernetes_errors: IntCounter,
@@ -37,6 +38,10 @@ impl Metrics {
         Ok(Self {
             leader: gauge("leader", "1 if this replica holds the Lease.")?,
             in_sync: gauge("in_sync", "1 if the gateway accepted this replica's latest translation.")?,
+            memory_full: gauge(
+                "memory_full",
+                "1 if the gateway lacks the memory for new routes or certificates.",
+            )?,
             routes: gauge("routes", "The number of routes in the controller's part of the document.")?,
             gateway_errors: counter("gateway_errors_total", "Failed calls to gogate's admin API.")?,
             kubernetes_errors: counter(

@@ -1,7 +1,7 @@
 //! The facts about the running gateway on which a translation depends.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeSet, HashSet, VecDeque},
     ops::Bound,
 };
 
@@ -14,6 +14,9 @@ use super::{
 };
 use crate::resources::{Kind, QualifiedName};
 
+/// The number of removed certificates that may return when the nodes' memory is full. They fit into the reserve of a small node.
+const REMOVED_KEY_PAIRS_MAX: usize = 100;
+
 /// The default describes a gateway of the newest release that has no document.
 #[derive(Default)]
 pub(crate) struct ActiveDocument {
@@ -23,6 +26,8 @@ pub(crate) struct ActiveDocument {
     pub buffering_policies: BTreeSet<String>,
     /// The names of the stored certificates and keys that the controller's active part uses.
     pub key_pairs: BTreeSet<String>,
+    /// The latest key pairs that the part has lost without a successor, oldest first. The gateway cannot report them.
+    pub removed_key_pairs: VecDeque<String>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
     /// The name of each key pair with each host for which it is served.
@@ -39,6 +44,10 @@ impl ActiveDocument {
     /// Takes over the secrets of a part that has become active.
     pub fn record(&mut self, part: &Part) {
         self.served_entries = None;
+        let replaced = self.key_pairs.difference(&part.key_pairs);
+        self.removed_key_pairs
+            .extend(replaced.filter(|name| !has_version_of(&part.key_pairs, name)).cloned());
+        self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_KEY_PAIRS_MAX));
         self.key_pairs.clone_from(&part.key_pairs);
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
@@ -66,6 +75,13 @@ impl ActiveDocument {
     /// Like [`Self::uses_version_of`], for certificates alone.
     pub fn has_key_pair_version_of(&self, name: &str) -> bool {
         has_version_of(&self.key_pairs, name)
+    }
+
+    /// Returns whether an earlier value of the key pair `name` is among the latest that were removed.
+    pub fn has_recently_removed(&self, name: &str) -> bool {
+        label_prefix_of(name).is_some_and(|prefix| {
+            self.removed_key_pairs.iter().any(|removed| label_prefix_of(removed) == Some(prefix))
+        })
     }
 
     /// Returns the stored passwords or CA certificates with this label, or `None` if there are none or several.

@@ -1,7 +1,8 @@
 //! Decides which additions to the active part are left out when they exceed the [`MemoryBudget`].
 //!
-//! A new object is left out as a whole. A served object usually keeps its existing routes, and only its new, unprotected routes are
-//! postponed. A new certificate for a host that already has one is admitted, because the host would otherwise lose its certificate.
+//! A new object is left out as a whole. A served object usually keeps its existing routes, and only its new routes are postponed.
+//! A new certificate for a host that already has one is admitted, because the host would otherwise lose its certificate. So is the
+//! certificate of a Secret that was deleted and created again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -11,11 +12,12 @@ use super::{
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_secret},
     names::label_prefix_of,
-    output::{OwnedRoute, Part},
+    output::Part,
+    postponed_routes::{ForwardedHosts, PostponedRoutes, forwards, is_acme_challenge, is_protected},
     rejections::Rejections,
-    served::{Growth, MODEST_GROWTH_BYTES_MAX, ServedEntries, forwards, items},
+    served::{Growth, MODEST_GROWTH_BYTES_MAX, ServedEntries},
 };
-use crate::resources::{ObjectId, object::Owner};
+use crate::resources::object::Owner;
 
 /// The advice for the owner of a route or a Secret that is left out.
 pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unused hosts and paths, or ask the gateway's operator to raise its memory limit";
@@ -25,21 +27,6 @@ const ESSENTIAL_OBJECT_BYTES_MAX: usize = 8 << 10;
 
 /// The certificates of served objects are admitted in any case if their namespace has at most this many secrets.
 const FEW_SECRETS_MAX: usize = 50;
-
-/// The keys of the policies that refuse no client. Any other key, and any shared policy, counts as a protection.
-const OPEN_POLICY_KEYS: [&str; 11] = [
-    "add_prefix",
-    "body_limit",
-    "buffer",
-    "cors",
-    "error_service",
-    "https_only",
-    "max_in_flight",
-    "replace_path",
-    "request_headers",
-    "response_headers",
-    "strip_prefix",
-];
 
 /// Something that the active part lacks, and without which everything that is served keeps working.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -72,12 +59,16 @@ impl<'a> Comparison<'a, '_> {
         for (index, route) in self.part.routes.iter().enumerate() {
             route.owner.iter().for_each(|owner| routes_by_owner.entry(owner).or_default().push(index));
         }
+        let is_served = |index: &usize| self.served.has_match_of(self.route(*index));
+        let served_routes =
+            (0..self.part.routes.len()).filter(is_served).map(|index| &*self.part.routes[index]);
+        let served_hosts = ForwardedHosts::new(&self.part.document, served_routes);
         let mut additions = BTreeMap::new();
         for (&owner, &size) in sizes {
             let indexes = routes_by_owner.remove(owner).unwrap_or_default();
             let (growth, added_bytes) =
                 growth_by_owner.get(owner).copied().unwrap_or((Growth::New, size.bytes));
-            if growth == Growth::New && !self.is_essential(&indexes, size) {
+            if growth == Growth::New && !self.is_essential(&indexes, size, &served_hosts) {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
             }
@@ -105,12 +96,15 @@ impl<'a> Comparison<'a, '_> {
 
     /// Returns whether a served host depends on a new object. Leaving out a protection would deny the other paths of its namespace, and
     /// leaving out a challenge would let a certificate expire.
-    fn is_essential(&self, indexes: &[usize], size: Size) -> bool {
-        let mut forwarding =
-            indexes.iter().map(|index| self.route(*index)).filter(|route| forwards(route)).peekable();
+    fn is_essential(&self, indexes: &[usize], size: Size, served_hosts: &ForwardedHosts<'_>) -> bool {
+        let routes = indexes.iter().map(|index| &*self.part.routes[*index]);
+        let mut forwarding = routes.filter(|route| forwards(&route.spec)).peekable();
         size.bytes <= ESSENTIAL_OBJECT_BYTES_MAX
             && forwarding.peek().is_some()
-            && forwarding.all(|route| self.served.may_forward_host_of(route) && !self.can_wait(route))
+            && forwarding.all(|route| {
+                served_hosts.covers(route)
+                    && (is_acme_challenge(&route.spec) || is_protected(&self.part.document, &route.spec))
+            })
     }
 
     /// Returns those of an object's routes that are new and can wait. There are none if the object has also lost a match, because a new
@@ -119,22 +113,11 @@ impl<'a> Comparison<'a, '_> {
         let is_extended =
             self.served.retains_matches(&Vec::from_iter(indexes.iter().map(|index| self.route(*index))));
         indexes.retain(|index| {
-            let route = self.route(*index);
-            is_extended && !self.served.has_match_of(route) && self.can_wait(route)
+            is_extended
+                && !self.served.has_match_of(self.route(*index))
+                && PostponedRoutes::accepts(&self.part.document, &self.part.routes[*index].spec)
         });
         indexes
-    }
-
-    /// Returns whether the requests of a new route may go on as before. A protected route cannot wait, because an open route for its host
-    /// may be admitted at any time.
-    fn can_wait(&self, route: &Value) -> bool {
-        let is_open = |name: &Value| {
-            let policy = name.as_str().and_then(|name| self.document["policies"][name].as_object());
-            policy.is_some_and(|policy| policy.keys().all(|key| OPEN_POLICY_KEYS.contains(&key.as_str())))
-        };
-        let mut policies =
-            items(&route["split"]).chain([route]).flat_map(|target| items(&target["policies"]));
-        forwards(route) && !route["match"].to_string().contains("acme-challenge") && policies.all(is_open)
     }
 }
 
@@ -168,8 +151,9 @@ impl Rejections {
         }
         for (name, owner) in self.new_secrets(part) {
             let bytes = memory_of_secret(part, name);
-            let is_further_certificate =
-                (part.key_pairs.contains(name) || self.is_deferred(name)) && !successors.contains(name);
+            let is_further_certificate = (part.key_pairs.contains(name) || self.is_deferred(name))
+                && !successors.contains(name)
+                && !self.active.has_recently_removed(name);
             if let Some(of_object) = additions.get_mut(&(owner, Addition::Object)) {
                 *of_object += bytes;
             } else if is_further_certificate && secret_counts[&*owner.id.name.namespace] > FEW_SECRETS_MAX {
@@ -194,9 +178,9 @@ impl Rejections {
         for ((owner, addition), _) in additions {
             has_progress |= match addition {
                 Addition::Object => self.record_oversized(owner),
-                Addition::Routes(indexes) => {
-                    self.postpone_routes(indexes.into_iter().map(|index| &*part.routes[index]))
-                }
+                Addition::Routes(indexes) => indexes.into_iter().fold(false, |has_progress, index| {
+                    self.postponed_routes.insert(&part.routes[index].spec) | has_progress
+                }),
                 Addition::Certificate(name) => self.postpone_secret(name),
             };
         }
@@ -218,24 +202,6 @@ impl Rejections {
         let is_new = self.check_entry(name).is_ok();
         self.record_entry(name, format!("the Secret cannot be used, because {FULL_MEMORY}"));
         is_new
-    }
-
-    /// Returns `false` if there are no routes.
-    fn postpone_routes<'a>(&mut self, routes: impl ExactSizeIterator<Item = &'a OwnedRoute>) -> bool {
-        let has_any = routes.len() > 0;
-        self.postponed_routes.extend(routes.map(|route| (route.spec.name.clone(), route.spec.clone())));
-        has_any
-    }
-
-    /// Removes the postponed routes from `part`, and returns their objects. A route that has changed since then is judged again.
-    pub(crate) fn remove_postponed_routes(&self, part: &mut Part) -> BTreeSet<ObjectId> {
-        if self.postponed_routes.is_empty() {
-            return BTreeSet::new();
-        }
-        let removed = part
-            .routes
-            .extract_if(.., |route| self.postponed_routes.get(&route.spec.name) == Some(&route.spec));
-        removed.filter_map(|route| Some(route.owner.as_ref()?.id.clone())).collect()
     }
 
     /// Returns the secrets of which the active part uses no version, each with its owner.

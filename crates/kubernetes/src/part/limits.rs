@@ -508,7 +508,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        part::names::entry_name,
+        part::{names::entry_name, patch_between_parts},
         resources::{Kind, ObjectId, QualifiedName},
     };
 
@@ -592,6 +592,29 @@ mod tests {
         part.gateway_listeners.insert(gateway, vec!["new".into()]);
         assert!(rejections.shrink_to_limit(&part));
         assert_eq!(rejections.oversized_namespaces, HashSet::from(["gateway".to_owned()]));
+    }
+
+    #[test]
+    fn a_listener_change_beyond_the_budget_displaces_the_largest_namespace_only_in_a_lasting_shortage() {
+        let part_with = |address: &str| {
+            let route = |(namespace, kib): (&str, usize)| {
+                let (name, listeners) = (Some(entry_name(namespace, &())), vec!["x".repeat(kib << 10)]);
+                let spec = RouteSpec { name, listeners, ..RouteSpec::default() };
+                Arc::new(OwnedRoute { spec, owner: Some(owner(namespace)) })
+            };
+            let routes = [("shop", 100), ("customers", 900), ("website", 1)].map(route).into();
+            let mut part = Part { routes, ..Part::default() };
+            let listener = ListenerSpec { address: Some(address.into()), ..ListenerSpec::default() };
+            part.document.listeners.insert("web".into(), listener);
+            part
+        };
+        let (active, part) = (part_with(":80"), part_with(":81"));
+        let patch = patch_between_parts(&active, &part).unwrap();
+        let mut rejections = Rejections::default();
+        rejections.active.served_entries = Some(ServedEntries::of(&active.complete_document().to_json()));
+        assert!(!rejections.relieve_memory(&active, &part, &patch, 1000, false));
+        assert!(rejections.relieve_memory(&active, &part, &patch, 1000, true));
+        assert_eq!(rejections.oversized_namespaces, HashSet::from(["customers".to_owned()]));
     }
 
     #[test]

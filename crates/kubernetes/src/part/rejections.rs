@@ -7,7 +7,7 @@ use std::{
 
 use gogate_config::spec::{DocumentSpec, RouteSpec, ServiceSpec};
 
-use super::{active::ActiveDocument, output::Part, regex_limit};
+use super::{active::ActiveDocument, output::Part, postponed_routes::PostponedRoutes, regex_limit};
 use crate::resources::{
     ObjectId,
     object::{Object, Owner},
@@ -30,8 +30,8 @@ pub struct Rejections {
     has_excess_expressions: bool,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
-    /// The new routes of served objects for which the nodes lack the memory, by name.
-    pub(super) postponed_routes: HashMap<Option<String>, RouteSpec>,
+    /// The new routes of served objects for which the nodes lack the memory.
+    pub(crate) postponed_routes: PostponedRoutes,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.

@@ -9,7 +9,10 @@ use std::{
 
 use serde_json::Value;
 
-use super::output::{Part, ServerNameClaim};
+use super::{
+    output::{Part, ServerNameClaim},
+    postponed_routes::forwards,
+};
 use crate::resources::object::Owner;
 
 /// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
@@ -38,8 +41,6 @@ pub(crate) struct ServedEntries {
     routes_by_label: HashMap<String, usize>,
     /// The listeners and the match of each route.
     matches: HashSet<String>,
-    /// The hosts of the routes that forward requests. A route without a host has the empty name.
-    forwarded_hosts: HashSet<String>,
     listeners: HashSet<String>,
     server_names: HashSet<String>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
@@ -57,11 +58,9 @@ impl ServedEntries {
         for label in items(&active["routes"]).filter_map(label_of) {
             *routes_by_label.entry(label.to_owned()).or_default() += 1;
         }
-        let forwarding = items(&active["routes"]).filter(|route| forwards(route));
         Self {
             routes_by_label,
             matches: items(&active["routes"]).map(match_of).collect(),
-            forwarded_hosts: forwarding.map(|route| host_of(route).to_owned()).collect(),
             expressions: items(&active["routes"]).filter_map(expression).collect(),
             listeners: active["listeners"]
                 .as_object()
@@ -96,13 +95,6 @@ impl ServedEntries {
     /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
     pub(super) fn has_match_of(&self, route: &Value) -> bool {
         self.matches.contains(&match_of(route))
-    }
-
-    /// Returns whether an active route may forward requests for the host of `route`.
-    pub(super) fn may_forward_host_of(&self, route: &Value) -> bool {
-        let host = host_of(route);
-        let wildcards = host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..]));
-        wildcards.chain([host.to_owned(), String::new()]).any(|name| self.forwarded_hosts.contains(&name))
     }
 
     /// Returns whether the `routes` of one object still have all the matches that the object has in the active part.
@@ -140,7 +132,8 @@ impl ServedEntries {
         // A renamed rule or object has another label, but the same matches.
         let mut matched = HashMap::<&Owner, usize>::new();
         for (own, route) in part.routes.iter().zip(items(&document["routes"])) {
-            if let Some(owner) = own.owner.as_deref().filter(|_| forwards(route) && self.has_match_of(route))
+            if let Some(owner) =
+                own.owner.as_deref().filter(|_| forwards(&own.spec) && self.has_match_of(route))
             {
                 *matched.entry(owner).or_default() += route.to_string().len();
             }
@@ -175,11 +168,6 @@ fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {
     document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len()
 }
 
-/// Returns whether a route sends requests to a service, instead of responding itself.
-pub(super) fn forwards(route: &Value) -> bool {
-    !route["service"].is_null() || !route["split"].is_null()
-}
-
 fn host_of(route: &Value) -> &str {
     route["match"]["host"].as_str().unwrap_or_default()
 }
@@ -193,7 +181,7 @@ fn label_of(route: &Value) -> Option<&str> {
     Some(route["name"].as_str()?.rsplit_once('.')?.0)
 }
 
-pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 

@@ -201,19 +201,27 @@ fn route_for<'a>(state: &'a MockState, host: &str, path: &str) -> Option<&'a Val
     routes.iter().find(|route| route["match"]["host"] == host && route["match"]["path_prefix"] == path)
 }
 
+fn protect(state: &mut MockState, name: &str) {
+    ingress(state, name)["metadata"]["annotations"] =
+        json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+}
+
+/// Adds the path `/new` and the host `new-NAME.test` to an Ingress.
+fn extend(state: &mut MockState, name: &str) {
+    let rules = ingress(state, name)["spec"]["rules"].as_array_mut().unwrap();
+    let paths = rules[0]["http"]["paths"].as_array_mut().unwrap();
+    paths.push(json!({ "path": "/new", "pathType": "Prefix", "backend": paths[0]["backend"] }));
+    rules.push(json!({ "host": format!("new-{name}.test"), "http": rules[0]["http"] }));
+}
+
 #[test]
-fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_are_protected() {
+fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_protect_an_open_host() {
     let servers = full_servers(|state| {
-        ingress(state, "n1")["metadata"]["annotations"] =
-            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+        ["n1", "n3"].iter().for_each(|name| protect(state, name));
+        add(state, "ingresses", "saas/open", manifest("Prefix saas-n3.shop.test/ web", &[]));
     });
     servers.update(|state| {
-        for name in ["n0", "n1"] {
-            let rules = ingress(state, name)["spec"]["rules"].as_array_mut().unwrap();
-            let paths = rules[0]["http"]["paths"].as_array_mut().unwrap();
-            paths.push(json!({ "path": "/new", "pathType": "Prefix", "backend": paths[0]["backend"] }));
-            rules.push(json!({ "host": format!("new-{name}.test"), "http": rules[0]["http"] }));
-        }
+        ["n0", "n1", "n3"].iter().for_each(|name| extend(state, name));
         ingress(state, "n2")["spec"]["rules"][0]["http"]["paths"][0]["path"] = json!("/renamed");
     });
     let _controller = servers.start_controller();
@@ -223,9 +231,12 @@ fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_are_protected
             ("saas-n0.shop.test", "/0", true),
             ("saas-n0.shop.test", "/new", false),
             ("new-n0.test", "/0", false),
-            ("saas-n1.shop.test", "/new", true),
-            ("new-n1.test", "/0", true),
+            ("saas-n1.shop.test", "/0", true),
+            ("saas-n1.shop.test", "/new", false),
+            ("new-n1.test", "/0", false),
             ("saas-n2.shop.test", "/renamed", true),
+            ("saas-n3.shop.test", "/new", true),
+            ("new-n3.test", "/0", false),
         ] {
             assert_eq!(route_for(state, host, path).is_some(), is_served, "{host}{path}");
         }
@@ -233,14 +244,88 @@ fn an_edit_that_does_not_fit_loses_only_its_new_routes_unless_they_are_protected
 }
 
 #[test]
-fn a_certificate_can_be_replaced_by_another_secret_when_the_memory_is_full() {
+fn a_postponed_protected_route_is_served_as_soon_as_an_open_route_would_receive_its_requests() {
+    let servers = full_servers(|state| protect(state, "n1"));
+    servers.update(|state| extend(state, "n1"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n1", "new hosts and paths are not served"));
+    let earlier_parts = servers.update(|state| {
+        // A changed host is admitted although the memory is full.
+        ingress(state, "n2")["spec"]["rules"][0]["host"] = json!("*.test");
+        state.watch_generation += 1;
+        state.parts.len()
+    });
+    servers.wait_until(|state| serves(state, "*.test"));
+    servers.update(|state| {
+        let mut parts = state.parts[earlier_parts..].iter().map(Value::to_string);
+        assert!(parts.all(|part| part.contains("*.test") == part.contains("new-n1.test")));
+    });
+}
+
+#[test]
+fn the_default_backend_of_another_namespace_admits_no_protected_ingress_when_the_memory_is_full() {
     let servers = full_servers(|state| {
+        let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
+        add(state, "ingresses", "shop/default", json!({ "spec": { "defaultBackend": backend } }));
+    });
+    servers.update(|state| {
+        add_ingress(state, "saas/new", 1, false);
+        protect(state, "new");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "new", "memory"));
+    servers.update(|state| assert!(!state.parts.last().unwrap().to_string().contains("saas.new")));
+}
+
+/// Returns full servers on which the namespace `saas` also has the Ingresses `t0` to `t54`, each with a certificate.
+fn full_servers_with_many_certificates() -> MockServers {
+    full_servers(|state| {
         state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
         for name in (0..55).map(|number| format!("saas/t{number}")) {
             add(state, "secrets", &name, json!({ "stringData": key_pair() }));
             add_ingress(state, &name, 1, true);
         }
+    })
+}
+
+#[test]
+fn a_secret_can_be_deleted_and_created_again_when_the_memory_is_full() {
+    let servers = full_servers_with_many_certificates();
+    let has_certificate =
+        |state: &MockState| certificate_of(state, "saas-t0.shop.test").to_string().contains("saas.t0.");
+    servers.update(|state| {
+        assert!(has_certificate(state));
+        add_ingress(state, "saas/new", 1, false);
     });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "new", "memory"));
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap().retain(|secret| secret["metadata"]["name"] != "t0");
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| !has_certificate(state));
+    servers.update(|state| {
+        add(state, "secrets", "saas/t0", json!({ "stringData": key_pair() }));
+        state.watch_generation += 1;
+    });
+    servers.wait_until(has_certificate);
+}
+
+#[test]
+fn a_metric_reports_full_memory_until_the_limit_is_raised() {
+    let servers = servers_with_a_shop(|_| ());
+    servers.update(add_customers);
+    let _controller = servers.start_controller_with(&["--status-listen", "127.0.0.1:0"]);
+    servers.wait_until(|state| has_event(state, "n99", "memory"));
+    assert!(servers.controller_metrics().contains("\ngogate_kubernetes_memory_full 1\n"));
+    servers.update(|state| state.compiled_bytes_max = Some(10 * COMPILED_BYTES_MAX));
+    servers.wait_until(|state| serves(state, "saas-n99.shop.test"));
+    assert!(servers.controller_metrics().contains("\ngogate_kubernetes_memory_full 0\n"));
+}
+
+#[test]
+fn a_certificate_can_be_replaced_by_another_secret_when_the_memory_is_full() {
+    let servers = full_servers_with_many_certificates();
     servers.update(|state| {
         add(state, "secrets", "saas/new", json!({ "stringData": key_pair() }));
         add_ingress(state, "saas/new", 1, true);
@@ -265,8 +350,7 @@ fn a_served_host_gets_a_protected_path_and_a_challenge_when_the_memory_is_full()
         for (name, path) in [("saas/admin", "/admin"), ("saas/solver", challenge), ("saas/open", "/open")] {
             add(state, "ingresses", name, manifest(&format!("Prefix {host}{path} web"), &[]));
         }
-        ingress(state, "admin")["metadata"]["annotations"] =
-            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+        protect(state, "admin");
     });
     let _controller = servers.start_controller();
     servers.wait_until(|state| has_event(state, "open", "memory"));

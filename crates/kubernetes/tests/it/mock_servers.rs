@@ -28,6 +28,10 @@ pub struct MockState {
     pub forbidden_once: BTreeSet<&'static str>,
     /// A namespace in which all requests receive 403.
     pub forbidden_namespace: Option<&'static str>,
+    /// Raising this number ends all watches, so that a running controller lists the objects again.
+    pub watch_generation: u64,
+    /// The generation in which the controller has last listed each collection of objects.
+    listed_in: BTreeMap<String, u64>,
     /// The `binaryData` of the ConfigMaps in which the controller may save objects, by name.
     pub saved_objects: BTreeMap<&'static str, Value>,
     /// The version of the gateway document.
@@ -131,6 +135,18 @@ impl MockServers {
         Controller { process, _kubeconfig: kubeconfig }
     }
 
+    /// Returns the metrics of a controller that was started with `--status-listen`.
+    pub fn controller_metrics(&self) -> String {
+        let address = |state: &MockState| {
+            let line = state.log.iter().rfind(|line| line.contains("serving health checks"))?;
+            Some(line.rsplit_once("address=")?.1.to_owned())
+        };
+        self.wait_until(|state| address(state).is_some());
+        let mut stream = TcpStream::connect(self.update(|state| address(state)).unwrap()).unwrap();
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: controller\r\n\r\n").unwrap();
+        io::read_to_string(stream).unwrap()
+    }
+
     fn serve(&self, mut stream: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(stream);
         let head: Vec<String> =
@@ -143,18 +159,28 @@ impl MockServers {
         let (Some(method), Some(target)) = (words.next(), words.next()) else { return Ok(()) };
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let kind = path.rsplit('/').next().unwrap();
+        let collection = format!("{path} {:?}", selected_name(query));
         let (state, changed) = &*self.state;
         if query.contains("watch=true") && !self.update(|state| state.forbidden.contains(kind)) {
             // A watch reports no events. It ends when its kind becomes forbidden, so that the controller must start another.
             stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")?;
-            drop(changed.wait_while(state.lock().unwrap(), |state| !state.forbidden.contains(kind)));
-            return Ok(());
+            let listed_in =
+                self.update(|state| state.listed_in.get(&collection).copied().unwrap_or_default());
+            let is_current = |state: &MockState| state.watch_generation == listed_in;
+            let is_open = |state: &mut MockState| is_current(state) && !state.forbidden.contains(kind);
+            if is_current(&changed.wait_while(state.lock().unwrap(), is_open).unwrap()) {
+                return Ok(());
+            }
+            let status =
+                json!({ "status": "Failure", "code": 410, "reason": "Expired", "message": "Expired" });
+            return writeln!(stream, "{}", json!({ "type": "ERROR", "object": status }));
         }
         let body = serde_json::from_slice(&body).unwrap_or_default();
         let (status, body) = self.update(|state| {
             if path.starts_with("/v1/") {
                 state.respond_as_gateway(method, path, query, body)
             } else {
+                state.listed_in.extend((method == "GET").then_some((collection, state.watch_generation)));
                 state.respond_as_kubernetes(method, path, query, body)
             }
         });
@@ -192,7 +218,7 @@ impl MockState {
             },
             "GET" if path.contains("/leases/") => failure(404, "NotFound"),
             "GET" => {
-                let name = query.split_once("metadata.name%3D").and_then(|(_, rest)| rest.split('&').next());
+                let name = selected_name(query);
                 let is_selected = |object: &&Value| {
                     name.is_none_or(|name| object["metadata"]["name"] == name)
                         && namespace.is_none_or(|namespace| object["metadata"]["namespace"] == namespace)
@@ -328,6 +354,11 @@ impl MockState {
             _ => (412, json!({})),
         }
     }
+}
+
+/// Returns the name that the field selector of a query selects.
+fn selected_name(query: &str) -> Option<&str> {
+    query.split_once("metadata.name%3D").and_then(|(_, rest)| rest.split('&').next())
 }
 
 /// Returns the index of the last route with an expression if the expressions are too large together. All routes must have one host.
