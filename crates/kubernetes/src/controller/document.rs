@@ -203,7 +203,9 @@ impl<'a> DocumentSync<'a> {
     async fn reject_beyond_memory_budget(&mut self, part: &Part, changed: Size) -> Result<bool, Error> {
         let bytes = self.gateway.rejections.memory_of_change(part, changed);
         let Some(budget) = self.memory.record_change(self.admin, bytes).await? else { return Ok(false) };
-        let Some(rest) = self.rejections_at_limit().await?.reject_additions(part, budget) else {
+        self.rejections_at_limit().await?;
+        let Some(rest) = self.gateway.rejections.reject_additions(part, budget, &mut self.memory.overdrafts)
+        else {
             return Ok(false);
         };
         warn!(

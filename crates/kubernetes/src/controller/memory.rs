@@ -3,7 +3,7 @@
 use gogate_client::Error;
 
 use super::admin::AdminApi;
-use crate::part::MemoryBudget;
+use crate::part::{MemoryBudget, Overdrafts};
 
 #[derive(Default)]
 pub(super) struct MemoryGauge {
@@ -15,6 +15,7 @@ pub(super) struct MemoryGauge {
     pub is_current: bool,
     /// The budget that remained when objects or certificates were last left out.
     pub exhausted_at: Option<MemoryBudget>,
+    pub overdrafts: Overdrafts,
 }
 
 impl MemoryGauge {
@@ -40,6 +41,9 @@ impl MemoryGauge {
         }
         let budget = tight_budget(self);
         self.unmeasured_bytes += bytes;
+        if bytes > 0 && budget.is_none() {
+            self.overdrafts.settle(|_| true);
+        }
         Ok(budget)
     }
 

@@ -63,7 +63,7 @@ impl<'a> HostFailures<'a> {
             && cause.name() != ingress.name()
         {
             let problem = format!(
-                "{subject} of Ingress {} concerns the whole host, and cannot be applied; correct that Ingress",
+                "{subject} of Ingress {} concerns the whole host, and cannot be applied; see the events of that Ingress",
                 cause.name()
             );
             match denying {

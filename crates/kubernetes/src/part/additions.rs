@@ -1,10 +1,15 @@
 //! Decides which additions to the active part are left out when they exceed the [`MemoryBudget`].
 //!
-//! A new object is left out as a whole. A served object usually keeps its existing routes, and only its new routes are postponed.
+//! A new object is left out as a whole, and a served object loses only its new routes. Growth that cannot wait, such as a protection for
+//! a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the objects that have grown are left out.
+//!
 //! A new certificate for a host that already has one is admitted, because the host would otherwise lose its certificate. So is the
 //! certificate of a Secret that was deleted and created again.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+};
 
 use serde_json::Value;
 
@@ -13,17 +18,15 @@ use super::{
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_secret},
     names::label_prefix_of,
     output::Part,
-    postponed_routes::{ForwardedHosts, PostponedRoutes, forwards, is_acme_challenge, is_protected},
+    overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
+    postponed_routes::{ForwardedHosts, PostponedRoutes, is_acme_challenge, is_protected},
     rejections::Rejections,
-    served::{Growth, MODEST_GROWTH_BYTES_MAX, ServedEntries},
+    served::{Growth, ServedEntries},
 };
 use crate::resources::object::Owner;
 
 /// The advice for the owner of a route or a Secret that is left out.
 pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unused hosts and paths, or ask the gateway's operator to raise its memory limit";
-
-/// A new object of up to this size is admitted in any case if it protects a path of a served host, or answers its ACME challenges.
-const ESSENTIAL_OBJECT_BYTES_MAX: usize = 8 << 10;
 
 /// The certificates of served objects are admitted in any case if their namespace has at most this many secrets.
 const FEW_SECRETS_MAX: usize = 50;
@@ -31,12 +34,39 @@ const FEW_SECRETS_MAX: usize = 50;
 /// Something that the active part lacks, and without which everything that is served keeps working.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Addition<'a> {
-    /// A new or much larger object, with its new secrets.
+    /// A new object, with its new secrets.
     Object,
     /// The further hosts and paths of a served object, as indexes of the part's routes.
     Routes(Vec<usize>),
     /// The stored secret with a further certificate of a served object.
     Certificate(&'a str),
+}
+
+/// The memory that each addition needs.
+type Additions<'a> = BTreeMap<(&'a Owner, Addition<'a>), usize>;
+
+/// The growth of one object that cannot be postponed.
+struct UrgentGrowth<'a> {
+    owner: &'a Owner,
+    is_new: bool,
+    bytes: usize,
+}
+
+/// The size and the urgent growth of one namespace.
+#[derive(Default)]
+struct NamespaceGrowth<'a> {
+    size: Size,
+    urgent: Vec<UrgentGrowth<'a>>,
+}
+
+impl NamespaceGrowth<'_> {
+    fn is_small(&self) -> bool {
+        self.size.fits_into(SMALL_NAMESPACE_MAX)
+    }
+
+    fn urgent_bytes(&self) -> usize {
+        self.urgent.iter().map(|growth| growth.bytes).sum()
+    }
 }
 
 /// Compares a part with the active part.
@@ -45,41 +75,50 @@ struct Comparison<'a, 's> {
     /// The JSON of `part`.
     document: &'s Value,
     served: &'s ServedEntries,
+    served_hosts: ForwardedHosts<'a>,
+    postponed: &'s PostponedRoutes,
 }
 
-impl<'a> Comparison<'a, '_> {
-    /// Returns the memory that each addition needs. The growth that cannot be left out is charged to `budget`.
-    fn additions(
-        &self,
-        sizes: &BTreeMap<&'a Owner, Size>,
-        budget: &mut MemoryBudget,
-    ) -> BTreeMap<(&'a Owner, Addition<'a>), usize> {
+impl<'a, 's> Comparison<'a, 's> {
+    fn new(
+        part: &'a Part,
+        document: &'s Value,
+        served: &'s ServedEntries,
+        postponed: &'s PostponedRoutes,
+    ) -> Self {
+        let routes = part.routes.iter().enumerate();
+        let served_routes = routes.filter(|(index, _)| served.has_match_of(&document["routes"][index]));
+        let served_hosts = ForwardedHosts::new(&part.document, served_routes.map(|(_, route)| &**route));
+        Self { part, document, served, served_hosts, postponed }
+    }
+
+    /// Divides the growth into the additions that can wait, and the urgent growth of each namespace.
+    fn growth(&self) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
+        let mut sizes = sizes_by_owner(self.part, self.document);
+        let new_gateways = self.served.new_gateways(self.part, self.document).into_iter();
+        sizes.extend(new_gateways.map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
         let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
         let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
         for (index, route) in self.part.routes.iter().enumerate() {
             route.owner.iter().for_each(|owner| routes_by_owner.entry(owner).or_default().push(index));
         }
-        let is_served = |index: &usize| self.served.has_match_of(self.route(*index));
-        let served_routes =
-            (0..self.part.routes.len()).filter(is_served).map(|index| &*self.part.routes[index]);
-        let served_hosts = ForwardedHosts::new(&self.part.document, served_routes);
-        let mut additions = BTreeMap::new();
-        for (&owner, &size) in sizes {
+        let (mut additions, mut namespaces) = (Additions::new(), BTreeMap::<_, NamespaceGrowth<'_>>::new());
+        for (owner, size) in sizes {
+            let namespace = namespaces.entry(&*owner.id.name.namespace).or_default();
+            namespace.size = namespace.size + size;
             let indexes = routes_by_owner.remove(owner).unwrap_or_default();
             let (growth, added_bytes) =
                 growth_by_owner.get(owner).copied().unwrap_or((Growth::New, size.bytes));
-            if growth == Growth::New && !self.is_essential(&indexes, size, &served_hosts) {
+            let is_new = growth == Growth::New;
+            if is_new && !indexes.iter().any(|index| self.is_essential(*index)) {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
             }
             let further = self.further_routes(indexes);
             let further_bytes: usize = further.iter().map(|index| self.route(*index).to_string().len()).sum();
-            let other_bytes = added_bytes.saturating_sub(further_bytes);
-            if growth == Growth::Large && other_bytes > MODEST_GROWTH_BYTES_MAX {
-                additions.insert((owner, Addition::Object), memory_of_entries(Size::of_bytes(added_bytes)));
-                continue;
+            if added_bytes > further_bytes {
+                namespace.urgent.push(UrgentGrowth { owner, is_new, bytes: added_bytes - further_bytes });
             }
-            budget.charge(memory_of_entries(Size::of_bytes(other_bytes)));
             if !further.is_empty() {
                 additions.insert(
                     (owner, Addition::Routes(further)),
@@ -87,37 +126,31 @@ impl<'a> Comparison<'a, '_> {
                 );
             }
         }
-        additions
+        (additions, namespaces)
     }
 
     fn route(&self, index: usize) -> &Value {
         &self.document["routes"][index]
     }
 
-    /// Returns whether a served host depends on a new object. Leaving out a protection would deny the other paths of its namespace, and
-    /// leaving out a challenge would let a certificate expire.
-    fn is_essential(&self, indexes: &[usize], size: Size, served_hosts: &ForwardedHosts<'_>) -> bool {
-        let routes = indexes.iter().map(|index| &*self.part.routes[*index]);
-        let mut forwarding = routes.filter(|route| forwards(&route.spec)).peekable();
-        size.bytes <= ESSENTIAL_OBJECT_BYTES_MAX
-            && forwarding.peek().is_some()
-            && forwarding.all(|route| {
-                served_hosts.covers(route)
-                    && (is_acme_challenge(&route.spec) || is_protected(&self.part.document, &route.spec))
-            })
+    /// Returns whether a served host depends on a route of a new object. Leaving out an object with a protection would deny the other
+    /// paths of its namespace, and leaving out a challenge would let a certificate expire.
+    fn is_essential(&self, index: usize) -> bool {
+        let route = &self.part.routes[index];
+        self.served_hosts.covers(route)
+            && (is_acme_challenge(&route.spec) || is_protected(&self.part.document, &route.spec))
     }
 
-    /// Returns those of an object's routes that are new and can wait. There are none if the object has also lost a match, because a new
-    /// route may then be the replacement.
+    /// Returns those of an object's routes that are new and can wait. One new route is exempt for each match that the object has lost,
+    /// because that route may be the replacement. The routes of served hosts are the most likely replacements.
     fn further_routes(&self, mut indexes: Vec<usize>) -> Vec<usize> {
-        let is_extended =
-            self.served.retains_matches(&Vec::from_iter(indexes.iter().map(|index| self.route(*index))));
+        let lost = self.served.lost_matches(&Vec::from_iter(indexes.iter().map(|index| self.route(*index))));
         indexes.retain(|index| {
-            is_extended
-                && !self.served.has_match_of(self.route(*index))
-                && PostponedRoutes::accepts(&self.part.document, &self.part.routes[*index].spec)
+            !self.served.has_match_of(self.route(*index))
+                && self.postponed.accepts(&self.part.document, &self.part.routes[*index].spec)
         });
-        indexes
+        indexes.sort_by_cached_key(|index| !self.served_hosts.covers(&self.part.routes[*index]));
+        indexes.split_off(lost.min(indexes.len()))
     }
 }
 
@@ -131,19 +164,57 @@ impl Rejections {
 
     /// Rejects the additions that exceed `budget`. Small namespaces come first, and then older objects. Returns the rest of the budget
     /// if anything was rejected.
-    pub(crate) fn reject_additions(&mut self, part: &Part, mut budget: MemoryBudget) -> Option<MemoryBudget> {
-        let document = part.complete_document().to_json();
-        let nothing = ServedEntries::default();
+    pub(crate) fn reject_additions(
+        &mut self,
+        part: &Part,
+        mut budget: MemoryBudget,
+        overdrafts: &mut Overdrafts,
+    ) -> Option<MemoryBudget> {
+        let (document, nothing) = (part.complete_document().to_json(), ServedEntries::default());
         let served = self.active.served_entries.as_ref().unwrap_or(&nothing);
-        let mut sizes = sizes_by_owner(part, &document);
-        sizes.extend(
-            served
-                .new_gateways(part, &document)
-                .into_iter()
-                .map(|(owner, bytes)| (owner, Size::of_bytes(bytes))),
-        );
-        let mut additions = Comparison { part, document: &document, served }.additions(&sizes, &mut budget);
+        let (mut additions, namespaces) =
+            Comparison::new(part, &document, served, &self.postponed_routes).growth();
+        self.add_secrets(part, &mut additions, &mut budget);
+        let is_small = |name: &str| namespaces.get(name).is_none_or(NamespaceGrowth::is_small);
 
+        // The namespaces that have grown within the budget, and those that have grown beyond it.
+        let (mut covered, mut overdrawn) = (HashSet::new(), BTreeSet::new());
+        for (&name, namespace) in namespaces.iter().filter(|(_, namespace)| !namespace.urgent.is_empty()) {
+            let bytes = namespace.urgent_bytes();
+            if budget.take(memory_of_entries(Size::of_bytes(bytes)), namespace.is_small()) {
+                covered.insert(name);
+            } else {
+                budget.charge(memory_of_entries(Size::of_bytes(bytes.min(OVERDRAFT_BYTES_MAX))));
+                overdrawn.insert(name);
+            }
+        }
+        let mut additions = Vec::from_iter(additions);
+        additions.sort_by_key(|((owner, _), _)| !is_small(&owner.id.name.namespace));
+        let mut has_progress = false;
+        for ((owner, addition), bytes) in additions {
+            let namespace = &*owner.id.name.namespace;
+            if budget.take(bytes, is_small(namespace)) {
+                covered.insert(namespace);
+            } else {
+                has_progress |= self.reject_addition(part, owner, addition);
+            }
+        }
+        // The urgent growth is known only when no further route is postponed, because it includes the services of such routes.
+        if has_progress {
+            return Some(budget);
+        }
+        overdrafts.settle(|name| {
+            !namespaces.contains_key(name) || covered.contains(name) && !overdrawn.contains(name)
+        });
+        for (name, namespace) in namespaces.into_iter().filter(|(name, _)| overdrawn.contains(name)) {
+            let excess = overdrafts.excess_bytes(name, namespace.size.bytes, namespace.urgent_bytes());
+            has_progress |= self.reject_urgent_growth(namespace.urgent, excess);
+        }
+        has_progress.then_some(budget)
+    }
+
+    /// Adds the memory of each new secret to its new object, or as an addition of its own. The other secrets are charged to `budget`.
+    fn add_secrets<'a>(&self, part: &'a Part, additions: &mut Additions<'a>, budget: &mut MemoryBudget) {
         let (successors, mut secret_counts) =
             (self.active.successors_in(part), HashMap::<&str, usize>::new());
         for owner in part.secret_owners.values().flatten() {
@@ -162,29 +233,32 @@ impl Rejections {
                 budget.charge(bytes);
             }
         }
+    }
 
-        let mut by_namespace = HashMap::<&str, Size>::new();
-        for (owner, size) in sizes {
-            let sum = by_namespace.entry(&owner.id.name.namespace).or_default();
-            *sum = *sum + size;
+    /// Returns `false` if the addition was already rejected.
+    fn reject_addition(&mut self, part: &Part, owner: &Owner, addition: Addition<'_>) -> bool {
+        match addition {
+            Addition::Object => self.record_oversized(owner),
+            Addition::Routes(indexes) => {
+                self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index].spec));
+                true
+            }
+            Addition::Certificate(name) => self.postpone_secret(name),
         }
-        let is_small = |owner: &Owner| {
-            by_namespace.get(&*owner.id.name.namespace).is_none_or(|size| size.fits_into(SMALL_NAMESPACE_MAX))
-        };
-        let mut additions = Vec::from_iter(additions);
-        additions.sort_by_key(|((owner, _), _)| !is_small(owner));
-        additions.retain(|((owner, _), bytes)| !budget.take(*bytes, is_small(owner)));
+    }
+
+    /// Rejects objects that have together grown by at least `bytes`. New objects come first, and then those that have grown most.
+    fn reject_urgent_growth(&mut self, mut objects: Vec<UrgentGrowth<'_>>, mut bytes: usize) -> bool {
+        objects.sort_by_key(|object| Reverse((object.is_new, object.bytes)));
         let mut has_progress = false;
-        for ((owner, addition), _) in additions {
-            has_progress |= match addition {
-                Addition::Object => self.record_oversized(owner),
-                Addition::Routes(indexes) => indexes.into_iter().fold(false, |has_progress, index| {
-                    self.postponed_routes.insert(&part.routes[index].spec) | has_progress
-                }),
-                Addition::Certificate(name) => self.postpone_secret(name),
-            };
+        for object in objects {
+            if bytes == 0 {
+                break;
+            }
+            has_progress |= self.record_oversized(object.owner);
+            bytes = bytes.saturating_sub(object.bytes);
         }
-        has_progress.then_some(budget)
+        has_progress
     }
 
     /// Rejects the certificates that the active part lacks, so that they hold up no other change. Their hosts keep the previous

@@ -16,7 +16,7 @@ use super::{
 use crate::resources::object::Owner;
 
 /// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
-pub(super) const MODEST_GROWTH_BYTES_MAX: usize = 64 << 10;
+const MODEST_GROWTH_BYTES_MAX: usize = 64 << 10;
 
 /// How an object compares with its version in the active part. The earlier variants take precedence at a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,11 +97,11 @@ impl ServedEntries {
         self.matches.contains(&match_of(route))
     }
 
-    /// Returns whether the `routes` of one object still have all the matches that the object has in the active part.
-    pub(super) fn retains_matches(&self, routes: &[&Value]) -> bool {
+    /// Returns the number of matches that one object has in the active part, and that its `routes` no longer have.
+    pub(super) fn lost_matches(&self, routes: &[&Value]) -> usize {
         let labels: HashSet<_> = routes.iter().filter_map(|route| label_of(route)).collect();
         let active: usize = labels.into_iter().filter_map(|label| self.routes_by_label.get(label)).sum();
-        routes.iter().filter(|route| self.has_match_of(route)).count() >= active
+        active.saturating_sub(routes.iter().filter(|route| self.has_match_of(route)).count())
     }
 
     pub(super) fn has_expression(&self, host: Option<&str>, regex: &str) -> bool {

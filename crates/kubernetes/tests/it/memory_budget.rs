@@ -1,5 +1,7 @@
 //! One team's growth leaves the nodes enough memory to compile the whole document, which another team's renewal needs.
 
+use std::ops::Range;
+
 use serde_json::{Value, json};
 
 use crate::{
@@ -275,6 +277,120 @@ fn the_default_backend_of_another_namespace_admits_no_protected_ingress_when_the
     let _controller = servers.start_controller();
     servers.wait_until(|state| has_event(state, "new", "memory"));
     servers.update(|state| assert!(!state.parts.last().unwrap().to_string().contains("saas.new")));
+}
+
+/// Replaces the rules of an Ingress with one path for each of the hosts `cNUMBER.test`.
+fn set_customers(state: &mut MockState, name: &str, numbers: Range<usize>) {
+    let rules = &mut ingress(state, name)["spec"]["rules"];
+    let http = json!({ "paths": [rules[0]["http"]["paths"][0]] });
+    *rules = numbers.map(|number| json!({ "host": format!("c{number}.test"), "http": http })).collect();
+}
+
+#[test]
+fn an_edit_gets_only_as_many_new_routes_as_it_loses_when_the_memory_is_full() {
+    let servers = full_servers(|state| set_customers(state, "n0", 0..5));
+    servers.update(|state| set_customers(state, "n0", 1..25));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n0", "new hosts and paths are not served"));
+    servers.update(|state| {
+        let served = (0..25).filter(|number| serves(state, &format!("c{number}.test")));
+        assert_eq!(served.count(), 5);
+        assert!(serves(state, "c4.test"));
+    });
+}
+
+#[test]
+fn new_redirects_and_the_services_and_server_names_of_new_hosts_wait_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        ingress(state, "n0")["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/permanent-redirect": "https://www.test/" });
+        add(state, "secrets", "saas/tls", json!({ "stringData": key_pair() }));
+        ingress(state, "n1")["spec"]["tls"] = json!([{ "secretName": "tls" }]);
+        add(state, "services", "saas/other", json!({ "spec": { "ports": [{ "port": 80 }] } }));
+    });
+    let before = servers.update(|state| {
+        ["n0", "n1"].iter().for_each(|name| extend(state, name));
+        ingress(state, "n1")["spec"]["rules"][1]["http"]["paths"][0]["backend"]["service"]["name"] =
+            json!("other");
+        state.parts.last().cloned()
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| ["n0", "n1"].iter().all(|name| has_event(state, name, "are not served yet")));
+    servers.update(|state| assert!(state.parts.last() == before.as_ref()));
+}
+
+#[test]
+fn protections_for_served_hosts_exceed_the_budget_only_by_the_overdraft_of_their_namespace() {
+    let servers = full_servers(|state| {
+        add(state, "ingresses", "saas/landing", manifest("Prefix *.shop.test/ web", &[]));
+    });
+    let _controller = servers.start_controller();
+    let before = servers.update(|state| state.active_bytes());
+    // Each Ingress needs about 20 KiB.
+    for number in 0..6 {
+        let name = format!("guarded{number}");
+        servers.update(|state| {
+            add_ingress(state, &format!("saas/{name}"), 60, false);
+            protect(state, &name);
+            state.watch_generation += 1;
+        });
+        let is_served = |state: &MockState| serves(state, &format!("saas-{name}.shop.test"));
+        servers.wait_until(|state| is_served(state) || has_event(state, &name, "memory"));
+    }
+    servers.update(|state| {
+        assert!(serves(state, "saas-guarded0.shop.test") && !serves(state, "saas-guarded5.shop.test"));
+        assert!(state.active_bytes() <= before + (64 << 10) && serves(state, "saas-n0.shop.test"));
+        assert!(route_for(state, "*.shop.test", "/").is_none_or(|route| route["service"].is_null()));
+    });
+}
+
+#[test]
+fn every_kind_of_restriction_is_added_to_a_served_host_when_the_memory_is_full() {
+    let route = |path: &str, backends: Value| {
+        let rule = json!({ "matches": [{ "path": { "value": path } }], "backendRefs": backends });
+        json!({ "spec": { "parentRefs": [{ "name": "edge" }], "hostnames": ["api.test"], "rules": [rule] } })
+    };
+    let servers = full_servers(|state| {
+        add(state, "httproutes", "saas/api", route("/", json!([{ "name": "web", "port": 80 }])));
+        add(state, "ingresses", "saas/landing", manifest("Prefix *.saas.test/ web", &[]));
+    });
+    servers.update(|state| {
+        add(state, "httproutes", "saas/internal", route("/internal", json!([])));
+        add(state, "secrets", "saas/partner", json!({ "stringData": key_pair() }));
+        add(state, "secrets", "saas/ca", json!({ "stringData": { "ca.crt": key_pair()["tls.crt"] } }));
+        for (name, rule, annotations) in [
+            ("deny", "saas-n0.shop.test/admin", json!({ "configuration-snippet": "deny all;" })),
+            (
+                "password",
+                "saas-n1.shop.test/admin",
+                json!({ "auth-type": "basic", "auth-secret": "missing" }),
+            ),
+            ("mixed", "saas-n2.shop.test/admin", json!({ "allowlist-source-range": "192.0.2.0/24" })),
+            ("partner", "partner.saas.test/admin", json!({ "auth-tls-secret": "saas/ca" })),
+        ] {
+            let mut new = manifest(&format!("Prefix {rule} web"), &[]);
+            for (key, value) in annotations.as_object().unwrap() {
+                new["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{key}")] = value.clone();
+            }
+            add(state, "ingresses", &format!("saas/{name}"), new);
+        }
+        ingress(state, "partner")["spec"]["tls"] = json!([{ "secretName": "partner" }]);
+        extend(state, "mixed");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "mixed", "memory"));
+    servers.update(|state| {
+        for host in ["saas-n0.shop.test", "saas-n1.shop.test", "saas-n2.shop.test"] {
+            assert!(route_for(state, host, "/0").unwrap()["service"].is_string(), "{host}");
+            assert!(route_for(state, host, "/admin").is_some(), "{host}");
+        }
+        assert!(route_for(state, "api.test", "/internal").is_some());
+        assert!(
+            route_for(state, "partner.saas.test", "/admin").is_some() && !serves(state, "new-mixed.test")
+        );
+        let server_names = &state.parts.last().unwrap()["listeners"]["k8s.ingress-https"]["server_names"];
+        assert!(server_names["*.saas.test"]["client_ca_file"].is_null());
+    });
 }
 
 /// Returns full servers on which the namespace `saas` also has the Ingresses `t0` to `t54`, each with a certificate.
