@@ -28,6 +28,7 @@ mod secrets;
 mod served;
 pub(crate) mod sources;
 mod units;
+mod unused_entries;
 
 pub(crate) use active::ActiveDocument;
 pub(crate) use additions::FULL_MEMORY;

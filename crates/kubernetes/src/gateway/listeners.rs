@@ -238,7 +238,8 @@ impl<'a> ResolvedListener<'a> {
             let added = resolve(builder.snapshot, self.owner, reference, &[Kind::Secret], REASON).and_then(
                 |secret| {
                     let failure = |message: String| Failure::new(REASON, message);
-                    let certificate = builder.add_certificate(&secret.name).map_err(failure)?;
+                    let certificate =
+                        builder.add_certificate(&secret.name, &self.spec.hostname).map_err(failure)?;
                     self.certificates.push(certificate.reference);
                     certificate.ignored_update.map_or(Ok(()), |message| Err(failure(message)))
                 },

@@ -75,7 +75,7 @@ fn https_listener(builder: &mut PartBuilder<'_>, ingresses: &[Ingress<'_>]) -> R
         .settings
         .default_certificate
         .as_ref()
-        .map(|secret| builder.add_certificate(secret).map(|pair| pair.reference));
+        .map(|secret| builder.add_certificate(secret, "").map(|pair| pair.reference));
     if let Some(Err(problem)) = &configured {
         let uses_default = |ingress: &&Ingress<'_>| {
             ingress.object.spec.tls.iter().flatten().any(|tls| tls.secret_name.is_none())

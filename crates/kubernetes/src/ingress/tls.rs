@@ -185,7 +185,7 @@ fn add_certificate(
     let secret = match builder.contents(&id) {
         Ok(secret) => secret,
         Err(_) if builder.rejections.is_forbidden(&id) && builder.is_served_with(host, &id.name) => {
-            return builder.add_certificate(&id.name).map_err(|problem| (Reason::Differs, problem));
+            return builder.add_certificate(&id.name, host).map_err(|problem| (Reason::Differs, problem));
         }
         Err(problem) => return Err((Reason::MissingCertificate, problem)),
     };
@@ -198,7 +198,7 @@ fn add_certificate(
         Err(_) if builder.is_served_with(host, &id.name) => {}
         Err(problem) => return Err((Reason::Differs, format!("{id}: {problem}"))),
     }
-    builder.add_certificate(&id.name).map_err(|problem| (Reason::Differs, problem))
+    builder.add_certificate(&id.name, host).map_err(|problem| (Reason::Differs, problem))
 }
 
 fn add_client_auth<'a>(

@@ -8,7 +8,7 @@ use std::{
 use gogate_config::spec::Credential;
 
 use super::{
-    names::{entry_name, identifying_label, label_prefix_of},
+    names::{entry_name, identifying_label, label_prefix_of, namespace_of_secret},
     output::Part,
     served::ServedEntries,
 };
@@ -44,15 +44,25 @@ impl ActiveDocument {
     /// Takes over the secrets of a part that has become active.
     pub fn record(&mut self, part: &Part) {
         self.served_entries = None;
-        let replaced = self.key_pairs.difference(&part.key_pairs);
-        self.removed_key_pairs
-            .extend(replaced.filter(|name| !has_version_of(&part.key_pairs, name)).cloned());
+        let removed: Vec<_> = self.key_pairs_missing_from(part).cloned().collect();
+        self.removed_key_pairs.extend(removed);
         self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_KEY_PAIRS_MAX));
         self.key_pairs.clone_from(&part.key_pairs);
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
         self.served_hosts =
             served_hosts(part).map(|(pair, host)| (pair.to_owned(), host.to_owned())).collect();
+    }
+
+    /// Returns the active key pairs of which `part` has no version.
+    pub fn key_pairs_missing_from<'a>(&'a self, part: &'a Part) -> impl Iterator<Item = &'a String> {
+        self.key_pairs.difference(&part.key_pairs).filter(|name| !has_version_of(&part.key_pairs, name))
+    }
+
+    /// Returns a key pair from `namespace` with which the gateway serves `host`.
+    pub fn key_pair_for_host(&self, host: &str, namespace: &str) -> Option<&String> {
+        let of_host = self.served_hosts.iter().filter(|(_, served)| served == host);
+        of_host.map(|(pair, _)| pair).filter(|pair| namespace_of_secret(pair) == namespace).min()
     }
 
     /// Returns the key pairs of `part` that serve a host which already has a certificate.

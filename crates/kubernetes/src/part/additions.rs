@@ -1,10 +1,10 @@
 //! Decides which additions to the active part are left out when they exceed the [`MemoryBudget`].
 //!
-//! A new object is left out as a whole, and a served object loses only its new routes. Growth that cannot wait, such as a protection for
-//! a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the objects that have grown are left out.
+//! A new object without protections is left out as a whole. Any other object loses only its new routes, which are [`PostponedRoutes`].
+//! Growth that cannot wait, such as a protection for a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the
+//! objects that have grown are left out.
 //!
-//! A new certificate for a host that already has one is admitted, because the host would otherwise lose its certificate. So is the
-//! certificate of a Secret that was deleted and created again.
+//! A certificate is admitted if it takes the place of another one, or if its Secret was deleted and created again.
 
 use std::{
     cmp::Reverse,
@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::{
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_secret},
-    names::label_prefix_of,
+    names::{label_prefix_of, namespace_of_secret},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
     postponed_routes::{ForwardedHosts, PostponedRoutes, is_acme_challenge, is_protected},
@@ -36,7 +36,7 @@ const FEW_SECRETS_MAX: usize = 50;
 enum Addition<'a> {
     /// A new object, with its new secrets.
     Object,
-    /// The further hosts and paths of a served object, as indexes of the part's routes.
+    /// The new hosts and paths of an object, as indexes of the part's routes, with everything else that the object adds.
     Routes(Vec<usize>),
     /// The stored secret with a further certificate of a served object.
     Certificate(&'a str),
@@ -110,20 +110,17 @@ impl<'a, 's> Comparison<'a, 's> {
             let (growth, added_bytes) =
                 growth_by_owner.get(owner).copied().unwrap_or((Growth::New, size.bytes));
             let is_new = growth == Growth::New;
-            if is_new && !indexes.iter().any(|index| self.is_essential(*index)) {
+            if is_new && !indexes.iter().any(|index| self.may_be_needed(*index)) {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
             }
             let further = self.further_routes(indexes);
-            let further_bytes: usize = further.iter().map(|index| self.route(*index).to_string().len()).sum();
-            if added_bytes > further_bytes {
-                namespace.urgent.push(UrgentGrowth { owner, is_new, bytes: added_bytes - further_bytes });
-            }
             if !further.is_empty() {
-                additions.insert(
-                    (owner, Addition::Routes(further)),
-                    memory_of_entries(Size::of_bytes(further_bytes)),
-                );
+                // If these routes are postponed, the next translation shows which growth remains.
+                let bytes = if is_new { size } else { Size::of_bytes(added_bytes) };
+                additions.insert((owner, Addition::Routes(further)), memory_of_entries(bytes));
+            } else if added_bytes > 0 {
+                namespace.urgent.push(UrgentGrowth { owner, is_new, bytes: added_bytes });
             }
         }
         (additions, namespaces)
@@ -133,12 +130,10 @@ impl<'a, 's> Comparison<'a, 's> {
         &self.document["routes"][index]
     }
 
-    /// Returns whether a served host depends on a route of a new object. Leaving out an object with a protection would deny the other
-    /// paths of its namespace, and leaving out a challenge would let a certificate expire.
-    fn is_essential(&self, index: usize) -> bool {
+    /// Returns whether a served host may depend on a route of a new object, now or after a later change.
+    fn may_be_needed(&self, index: usize) -> bool {
         let route = &self.part.routes[index];
-        self.served_hosts.covers(route)
-            && (is_acme_challenge(&route.spec) || is_protected(&self.part.document, &route.spec))
+        is_acme_challenge(&route.spec) || is_protected(&self.part.document, route)
     }
 
     /// Returns those of an object's routes that are new and can wait. One new route is exempt for each match that the object has lost,
@@ -147,11 +142,17 @@ impl<'a, 's> Comparison<'a, 's> {
         let lost = self.served.lost_matches(&Vec::from_iter(indexes.iter().map(|index| self.route(*index))));
         indexes.retain(|index| {
             !self.served.has_match_of(self.route(*index))
-                && self.postponed.accepts(&self.part.document, &self.part.routes[*index].spec)
+                && self.postponed.accepts(&self.part.routes[*index].spec)
         });
         indexes.sort_by_cached_key(|index| !self.served_hosts.covers(&self.part.routes[*index]));
         indexes.split_off(lost.min(indexes.len()))
     }
+}
+
+fn count_by_namespace<'a>(secrets: impl Iterator<Item = &'a String>) -> HashMap<&'a str, usize> {
+    let mut counts = HashMap::new();
+    secrets.for_each(|name| *counts.entry(namespace_of_secret(name)).or_default() += 1);
+    counts
 }
 
 impl Rejections {
@@ -199,7 +200,7 @@ impl Rejections {
                 has_progress |= self.reject_addition(part, owner, addition);
             }
         }
-        // The urgent growth is known only when no further route is postponed, because it includes the services of such routes.
+        // The urgent growth is complete only when no further route is postponed.
         if has_progress {
             return Some(budget);
         }
@@ -213,21 +214,26 @@ impl Rejections {
         has_progress.then_some(budget)
     }
 
-    /// Adds the memory of each new secret to its new object, or as an addition of its own. The other secrets are charged to `budget`.
+    /// Adds the memory of each new secret to the addition of its object, or as an addition of its own. The other secrets are charged to
+    /// `budget`.
     fn add_secrets<'a>(&self, part: &'a Part, additions: &mut Additions<'a>, budget: &mut MemoryBudget) {
-        let (successors, mut secret_counts) =
-            (self.active.successors_in(part), HashMap::<&str, usize>::new());
-        for owner in part.secret_owners.values().flatten() {
-            *secret_counts.entry(&owner.id.name.namespace).or_default() += 1;
-        }
+        let successors = self.active.successors_in(part);
+        let mut lost_pairs = count_by_namespace(self.active.key_pairs_missing_from(part));
+        let secret_counts = count_by_namespace(part.secret_owners.keys());
         for (name, owner) in self.new_secrets(part) {
-            let bytes = memory_of_secret(part, name);
-            let is_further_certificate = (part.key_pairs.contains(name) || self.is_deferred(name))
-                && !successors.contains(name)
-                && !self.active.has_recently_removed(name);
-            if let Some(of_object) = additions.get_mut(&(owner, Addition::Object)) {
-                *of_object += bytes;
-            } else if is_further_certificate && secret_counts[&*owner.id.name.namespace] > FEW_SECRETS_MAX {
+            let (bytes, namespace) = (memory_of_secret(part, name), namespace_of_secret(name));
+            let mut of_owner =
+                additions.range_mut((owner, Addition::Object)..(owner, Addition::Certificate("")));
+            if let Some(lost) =
+                lost_pairs.get_mut(namespace).filter(|lost| **lost > 0 && successors.contains(name))
+            {
+                *lost -= 1;
+            } else if let Some((_, of_addition)) = of_owner.next() {
+                *of_addition += bytes;
+            } else if (part.key_pairs.contains(name) || self.is_deferred(name))
+                && !self.active.has_recently_removed(name)
+                && secret_counts[namespace] > FEW_SECRETS_MAX
+            {
                 additions.insert((owner, Addition::Certificate(name)), bytes);
             } else {
                 budget.charge(bytes);

@@ -46,6 +46,11 @@ pub(crate) fn protection_marker(kind: Kind) -> String {
     format!("{PREFIX}protected-by-{}", kind.name())
 }
 
+/// Returns the namespace of the object from which a stored secret was derived.
+pub(super) fn namespace_of_secret(name: &str) -> &str {
+    name.strip_prefix(PREFIX).and_then(|label| label.split('.').next()).unwrap_or_default()
+}
+
 /// Returns the beginning that a generated name shares with all names of the same label. Returns `None` if the label may have been
 /// truncated, so that other labels can have the same beginning.
 pub(crate) fn label_prefix_of(name: &str) -> Option<&str> {

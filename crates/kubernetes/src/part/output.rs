@@ -79,6 +79,11 @@ pub(crate) struct ServerNameClaim {
 }
 
 impl OwnedRoute {
+    /// Returns the route's host pattern, which is empty for a route without a host.
+    pub(super) fn host(&self) -> &str {
+        self.spec.r#match.as_ref().and_then(|conditions| conditions.host.as_deref()).unwrap_or_default()
+    }
+
     pub(crate) fn namespace(&self) -> Option<&str> {
         self.owner.as_deref().map(|owner| &*owner.id.name.namespace)
     }

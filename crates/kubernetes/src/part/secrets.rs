@@ -12,7 +12,11 @@ use gogate_config::{
     spec::{AcmeSpec, CertificateSpec, Credential},
 };
 
-use super::{builder::PartBuilder, names::identifying_label};
+use super::{
+    additions::FULL_MEMORY,
+    builder::PartBuilder,
+    names::{derived_name, identifying_label},
+};
 use crate::resources::{
     Kind, ObjectId, QualifiedName,
     object::{Object, Owner},
@@ -21,6 +25,8 @@ use crate::resources::{
 
 /// The problem of an object whose Secret is in the controller's backlog.
 pub(crate) const DEFERRED_SECRET: &str = "the Secret waits to be copied to the gateway, behind many others";
+
+const PREVIOUS_CERTIFICATE: &str = "the previous certificate is served";
 
 /// The certificate and key of a TLS Secret, as a stored secret or as the name of a certificate.
 pub(crate) struct KeyPair<T> {
@@ -108,7 +114,7 @@ impl<'a> PartBuilder<'a> {
         if let Credential::Stored(stored) = &reference {
             self.part.key_pairs.insert(stored.clone());
         }
-        let ignored_update = problem.map(|problem| format!("{problem}; the previous certificate is served"));
+        let ignored_update = problem.map(|problem| format!("{problem}; {PREVIOUS_CERTIFICATE}"));
         Ok(KeyPair { reference, ignored_update })
     }
 
@@ -129,10 +135,28 @@ impl<'a> PartBuilder<'a> {
             .is_some_and(|pair| active.served_hosts.contains(&(pair.clone(), host.to_owned())))
     }
 
-    /// Adds a TLS Secret as a certificate for listeners, and returns the certificate's name.
-    pub fn add_certificate(&mut self, secret: &QualifiedName) -> Result<KeyPair<String>, String> {
-        let KeyPair { reference: pair, ignored_update } = self.add_key_pair(secret)?;
-        let name = self.accepted_name(&secret.to_string(), &pair)?;
+    /// Adds a TLS Secret as a listener's certificate for `host`, and returns the certificate's name. If the nodes lack the memory for
+    /// the Secret, the host keeps the certificate that it has from another Secret of the same namespace.
+    pub fn add_certificate(&mut self, secret: &QualifiedName, host: &str) -> Result<KeyPair<String>, String> {
+        let (name, pair, ignored_update) = match self.add_key_pair(secret) {
+            Ok(KeyPair { reference, ignored_update }) => {
+                (self.accepted_name(&secret.to_string(), &reference)?, reference, ignored_update)
+            }
+            Err(problem) if problem.ends_with(FULL_MEMORY) => {
+                let previous = self.rejections.active.key_pair_for_host(host, &secret.namespace);
+                let Some(previous) = previous else { return Err(problem) };
+                let name = derived_name(previous, "certificate");
+                self.rejections.check_entry(&name)?;
+                self.record_secret_owner(previous, self.owner.clone());
+                self.part.key_pairs.insert(previous.clone());
+                (
+                    name,
+                    Credential::Stored(previous.clone()),
+                    Some(format!("{problem}; {PREVIOUS_CERTIFICATE}")),
+                )
+            }
+            Err(problem) => return Err(problem),
+        };
         let certificate =
             CertificateSpec { cert: Some(pair.clone()), key: Some(pair), ..CertificateSpec::default() };
         self.part.document.certificates.insert(name.clone(), certificate);

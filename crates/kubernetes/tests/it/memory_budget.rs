@@ -366,6 +366,7 @@ fn every_kind_of_restriction_is_added_to_a_served_host_when_the_memory_is_full()
                 json!({ "auth-type": "basic", "auth-secret": "missing" }),
             ),
             ("mixed", "saas-n2.shop.test/admin", json!({ "allowlist-source-range": "192.0.2.0/24" })),
+            ("login", "saas-n3.shop.test/admin", json!({ "force-ssl-redirect": "true" })),
             ("partner", "partner.saas.test/admin", json!({ "auth-tls-secret": "saas/ca" })),
         ] {
             let mut new = manifest(&format!("Prefix {rule} web"), &[]);
@@ -380,7 +381,7 @@ fn every_kind_of_restriction_is_added_to_a_served_host_when_the_memory_is_full()
     let _controller = servers.start_controller();
     servers.wait_until(|state| has_event(state, "mixed", "memory"));
     servers.update(|state| {
-        for host in ["saas-n0.shop.test", "saas-n1.shop.test", "saas-n2.shop.test"] {
+        for host in ["saas-n0.shop.test", "saas-n1.shop.test", "saas-n2.shop.test", "saas-n3.shop.test"] {
             assert!(route_for(state, host, "/0").unwrap()["service"].is_string(), "{host}");
             assert!(route_for(state, host, "/admin").is_some(), "{host}");
         }
@@ -402,6 +403,58 @@ fn full_servers_with_many_certificates() -> MockServers {
             add_ingress(state, &name, 1, true);
         }
     })
+}
+
+#[test]
+fn hosts_keep_their_shared_certificate_if_their_own_ones_do_not_fit() {
+    let names = Vec::from_iter((0..60).map(|number| format!("t{number}")));
+    let servers = full_servers(|state| {
+        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
+        add(state, "secrets", "saas/shared", json!({ "stringData": key_pair() }));
+        for name in &names {
+            add_ingress(state, &format!("saas/{name}"), 1, true);
+            ingress(state, name)["spec"]["tls"][0]["secretName"] = json!("shared");
+        }
+    });
+    let stored = servers.update(|state| {
+        for name in &names {
+            add(state, "secrets", &format!("saas/{name}"), json!({ "stringData": key_pair() }));
+            ingress(state, name)["spec"]["tls"][0]["secretName"] = json!(name);
+        }
+        state.secrets.len()
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "t59", "the previous certificate is served"));
+    servers.update(|state| {
+        assert!(certificate_of(state, "saas-t59.shop.test").to_string().contains("saas.shared."));
+        assert!(state.secrets.len() <= stored + 1, "{:?}", state.secrets);
+    });
+}
+
+#[test]
+fn a_new_restriction_waits_with_its_certificate_until_an_open_route_moves_to_its_host() {
+    let servers = full_servers(|_| ());
+    let before = servers.update(|state| {
+        add(state, "secrets", "saas/admin", json!({ "stringData": key_pair() }));
+        add_ingress(state, "saas/admin", 1, true);
+        ingress(state, "admin")["spec"]["rules"][0]["http"]["paths"][0]["path"] = json!("/admin");
+        protect(state, "admin");
+        (state.parts.last().unwrap()["certificates"].clone(), state.secrets.clone())
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "admin", "memory"));
+    servers.update(|state| {
+        assert_eq!((state.parts.last().unwrap()["certificates"].clone(), state.secrets.clone()), before);
+        assert!(!serves(state, "saas-admin.shop.test"));
+        ingress(state, "n0")["spec"]["rules"][0]["host"] = json!("saas-admin.shop.test");
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| serves(state, "saas-admin.shop.test"));
+    servers.update(|state| {
+        for path in ["/0", "/admin"] {
+            assert!(route_for(state, "saas-admin.shop.test", path).unwrap()["service"].is_string(), "{path}");
+        }
+    });
 }
 
 #[test]
@@ -475,6 +528,20 @@ fn a_served_host_gets_a_protected_path_and_a_challenge_when_the_memory_is_full()
             assert!(route_for(state, host, path).unwrap()["service"].is_string(), "{path}");
         }
     });
+}
+
+#[test]
+fn a_host_that_only_redirects_gets_a_challenge_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        ingress(state, "n0")["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/permanent-redirect": "https://www.test/" });
+    });
+    let (host, challenge) = ("saas-n0.shop.test", "/.well-known/acme-challenge/token");
+    servers.update(|state| {
+        add(state, "ingresses", "saas/solver", manifest(&format!("Prefix {host}{challenge} web"), &[]));
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| route_for(state, host, challenge).is_some());
 }
 
 #[test]
