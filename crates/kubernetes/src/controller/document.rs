@@ -201,6 +201,10 @@ impl<'a> DocumentSync<'a> {
 
     /// Leaves out new objects and certificates if the nodes could not compile the whole document with them. Returns whether it has done so.
     async fn reject_beyond_memory_budget(&mut self, part: &Part, changed: Size) -> Result<bool, Error> {
+        if self.memory.was_recently_full() {
+            // This records the active routes, which the change may remove only briefly.
+            self.rejections_at_limit().await?;
+        }
         let bytes = self.gateway.rejections.memory_of_change(part, changed);
         let Some(budget) = self.memory.record_change(self.admin, bytes).await? else { return Ok(false) };
         self.rejections_at_limit().await?;
@@ -211,7 +215,7 @@ impl<'a> DocumentSync<'a> {
         warn!(
             "the gateway's memory is full, so new routes or certificates are left out; raise the memory limit of its nodes"
         );
-        self.memory.exhausted_at = Some(rest);
+        self.memory.record_exhaustion(rest);
         Ok(true)
     }
 
@@ -277,7 +281,7 @@ impl<'a> DocumentSync<'a> {
             )?;
             self.memory.exhausted_at = None;
             (self.format, active.lacks_format_9) = (format, format < 9);
-            active.removed_key_pairs = std::mem::take(&mut self.gateway.rejections.active.removed_key_pairs);
+            active.inherit(std::mem::take(&mut self.gateway.rejections.active));
             let rejections = Rejections::beside(active);
             self.gateway = GatewayState { version, has_checked_part: false, shared_policies, rejections };
             self.secrets.reload(secrets, &mut self.gateway.rejections);
@@ -420,7 +424,9 @@ impl<'a> DocumentSync<'a> {
     async fn rejections_at_limit(&mut self) -> Result<&mut Rejections, Error> {
         let rejections = &mut self.gateway.rejections;
         if rejections.active.served_entries.is_none() {
-            rejections.active.served_entries = Some(ServedEntries::of(&self.admin.active_part().await?.0));
+            let served = ServedEntries::of(&self.admin.active_part().await?.0);
+            rejections.active.recent_routes.record(&served, Instant::now().into_std());
+            rejections.active.served_entries = Some(served);
         }
         Ok(rejections)
     }

@@ -1,9 +1,10 @@
 //! Follows the memory of the gateway's nodes. It is measured only when a change may come close to the budget.
 
 use gogate_client::Error;
+use tokio::time::Instant;
 
 use super::admin::AdminApi;
-use crate::part::{MemoryBudget, Overdrafts};
+use crate::part::{HOLD_TIME, MemoryBudget, Overdrafts};
 
 #[derive(Default)]
 pub(super) struct MemoryGauge {
@@ -15,6 +16,8 @@ pub(super) struct MemoryGauge {
     pub is_current: bool,
     /// The budget that remained when objects or certificates were last left out.
     pub exhausted_at: Option<MemoryBudget>,
+    /// When that was. It is not reset when those objects are tried again.
+    last_exhaustion: Option<Instant>,
     pub overdrafts: Overdrafts,
 }
 
@@ -45,6 +48,16 @@ impl MemoryGauge {
             self.overdrafts.settle(|_| true);
         }
         Ok(budget)
+    }
+
+    /// Records that objects or certificates were left out, after which `rest` has remained.
+    pub fn record_exhaustion(&mut self, rest: MemoryBudget) {
+        (self.exhausted_at, self.last_exhaustion) = (Some(rest), Some(Instant::now()));
+    }
+
+    /// Returns whether objects may be waiting for the memory that a change frees.
+    pub fn was_recently_full(&self) -> bool {
+        self.is_full() || self.last_exhaustion.is_some_and(|time| time.elapsed() < HOLD_TIME)
     }
 
     /// Returns whether something is left out for lack of memory, or whether the next renewal of a certificate may be.

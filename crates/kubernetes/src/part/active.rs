@@ -8,8 +8,9 @@ use std::{
 use gogate_config::spec::Credential;
 
 use super::{
-    names::{entry_name, identifying_label, label_prefix_of, namespace_of_secret},
+    names::{entry_name, identifying_label, label_prefix_of, namespace_of_entry},
     output::Part,
+    recent_routes::RecentRoutes,
     served::ServedEntries,
 };
 use crate::resources::{Kind, QualifiedName};
@@ -34,6 +35,7 @@ pub(crate) struct ActiveDocument {
     pub served_hosts: HashSet<(String, String)>,
     /// Is `None` until a limit is reached, because measuring the active part takes time.
     pub served_entries: Option<ServedEntries>,
+    pub recent_routes: RecentRoutes,
     /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
     /// The kinds of which each watched namespace had objects when the document was read, with the namespace's name and UID.
@@ -54,6 +56,11 @@ impl ActiveDocument {
             served_hosts(part).map(|(pair, host)| (pair.to_owned(), host.to_owned())).collect();
     }
 
+    /// Takes over what only the controller remembers from an `earlier` reading of the document.
+    pub fn inherit(&mut self, earlier: Self) {
+        (self.removed_key_pairs, self.recent_routes) = (earlier.removed_key_pairs, earlier.recent_routes);
+    }
+
     /// Returns the active key pairs of which `part` has no version.
     pub fn key_pairs_missing_from<'a>(&'a self, part: &'a Part) -> impl Iterator<Item = &'a String> {
         self.key_pairs.difference(&part.key_pairs).filter(|name| !has_version_of(&part.key_pairs, name))
@@ -62,7 +69,7 @@ impl ActiveDocument {
     /// Returns a key pair from `namespace` with which the gateway serves `host`.
     pub fn key_pair_for_host(&self, host: &str, namespace: &str) -> Option<&String> {
         let of_host = self.served_hosts.iter().filter(|(_, served)| served == host);
-        of_host.map(|(pair, _)| pair).filter(|pair| namespace_of_secret(pair) == namespace).min()
+        of_host.map(|(pair, _)| pair).filter(|pair| namespace_of_entry(pair) == namespace).min()
     }
 
     /// Returns the key pairs of `part` that serve a host which already has a certificate.

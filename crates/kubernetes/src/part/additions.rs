@@ -16,10 +16,11 @@ use serde_json::Value;
 use super::{
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_secret},
-    names::{label_prefix_of, namespace_of_secret},
+    names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
-    postponed_routes::{ForwardedHosts, PostponedRoutes, is_acme_challenge, is_protected},
+    postponed_routes::{PostponedRoutes, is_acme_challenge, is_protected, wider_hosts},
+    recent_routes::RecentRoutes,
     rejections::Rejections,
     served::{Growth, ServedEntries},
 };
@@ -57,6 +58,8 @@ struct UrgentGrowth<'a> {
 struct NamespaceGrowth<'a> {
     size: Size,
     urgent: Vec<UrgentGrowth<'a>>,
+    /// Whether routes return into the memory that was held for them.
+    has_returning_routes: bool,
 }
 
 impl NamespaceGrowth<'_> {
@@ -75,23 +78,11 @@ struct Comparison<'a, 's> {
     /// The JSON of `part`.
     document: &'s Value,
     served: &'s ServedEntries,
-    served_hosts: ForwardedHosts<'a>,
+    recent: &'s RecentRoutes,
     postponed: &'s PostponedRoutes,
 }
 
-impl<'a, 's> Comparison<'a, 's> {
-    fn new(
-        part: &'a Part,
-        document: &'s Value,
-        served: &'s ServedEntries,
-        postponed: &'s PostponedRoutes,
-    ) -> Self {
-        let routes = part.routes.iter().enumerate();
-        let served_routes = routes.filter(|(index, _)| served.has_match_of(&document["routes"][index]));
-        let served_hosts = ForwardedHosts::new(&part.document, served_routes.map(|(_, route)| &**route));
-        Self { part, document, served, served_hosts, postponed }
-    }
-
+impl<'a> Comparison<'a, '_> {
     /// Divides the growth into the additions that can wait, and the urgent growth of each namespace.
     fn growth(&self) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
         let mut sizes = sizes_by_owner(self.part, self.document);
@@ -109,12 +100,19 @@ impl<'a, 's> Comparison<'a, 's> {
             let indexes = routes_by_owner.remove(owner).unwrap_or_default();
             let (growth, added_bytes) =
                 growth_by_owner.get(owner).copied().unwrap_or((Growth::New, size.bytes));
-            let is_new = growth == Growth::New;
+            let routes = Vec::from_iter(indexes.iter().map(|index| self.route(*index)));
+            let held_bytes = self.recent.held_bytes_for(&routes);
+            if (1..=held_bytes).contains(&added_bytes) {
+                namespace.has_returning_routes = true;
+                continue;
+            }
+            let added_bytes = added_bytes.saturating_sub(held_bytes);
+            let is_new = growth == Growth::New && held_bytes == 0;
             if is_new && !indexes.iter().any(|index| self.may_be_needed(*index)) {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
             }
-            let further = self.further_routes(indexes);
+            let further = self.further_routes(indexes, &routes);
             if !further.is_empty() {
                 // If these routes are postponed, the next translation shows which growth remains.
                 let bytes = if is_new { size } else { Size::of_bytes(added_bytes) };
@@ -130,28 +128,36 @@ impl<'a, 's> Comparison<'a, 's> {
         &self.document["routes"][index]
     }
 
-    /// Returns whether a served host may depend on a route of a new object, now or after a later change.
+    /// Returns whether a route of a new object was served recently, or whether a served host may depend on that route.
     fn may_be_needed(&self, index: usize) -> bool {
         let route = &self.part.routes[index];
-        is_acme_challenge(&route.spec) || is_protected(&self.part.document, route)
+        self.recent.has_match_of(self.route(index))
+            || is_acme_challenge(&route.spec)
+            || is_protected(&self.part.document, route)
     }
 
-    /// Returns those of an object's routes that are new and can wait. One new route is exempt for each match that the object has lost,
-    /// because that route may be the replacement. The routes of served hosts are the most likely replacements.
-    fn further_routes(&self, mut indexes: Vec<usize>) -> Vec<usize> {
-        let lost = self.served.lost_matches(&Vec::from_iter(indexes.iter().map(|index| self.route(*index))));
+    /// Returns those of an object's routes that are new and can wait. If the object has lost matches, its new routes may receive their
+    /// requests. The routes for its present hosts are then exempt, and so is one other route for each lost match that remains.
+    fn further_routes(&self, mut indexes: Vec<usize>, routes: &[&Value]) -> Vec<usize> {
+        let (lost, hosts) = (self.served.lost_matches(routes), self.served.hosts_of(routes));
+        let is_replacement = |index: &mut usize| {
+            let host = self.part.routes[*index].host();
+            lost > 0 && (hosts.contains(host) || wider_hosts(host).any(|wider| hosts.contains(&*wider)))
+        };
         indexes.retain(|index| {
-            !self.served.has_match_of(self.route(*index))
-                && self.postponed.accepts(&self.part.routes[*index].spec)
+            let route = self.route(*index);
+            !self.served.has_match_of(route)
+                && !self.recent.has_match_of(route)
+                && self.postponed.accepts(&self.part.routes[*index])
         });
-        indexes.sort_by_cached_key(|index| !self.served_hosts.covers(&self.part.routes[*index]));
-        indexes.split_off(lost.min(indexes.len()))
+        let replacements = indexes.extract_if(.., is_replacement).count();
+        indexes.split_off(lost.saturating_sub(replacements).min(indexes.len()))
     }
 }
 
 fn count_by_namespace<'a>(secrets: impl Iterator<Item = &'a String>) -> HashMap<&'a str, usize> {
     let mut counts = HashMap::new();
-    secrets.for_each(|name| *counts.entry(namespace_of_secret(name)).or_default() += 1);
+    secrets.for_each(|name| *counts.entry(namespace_of_entry(name)).or_default() += 1);
     counts
 }
 
@@ -159,8 +165,13 @@ impl Rejections {
     /// Returns an upper bound of the memory that `part` needs in addition to the active part. `changed` is the size of its new and
     /// changed entries.
     pub(crate) fn memory_of_change(&self, part: &Part, changed: Size) -> usize {
-        memory_of_entries(changed)
+        let held = if changed.bytes > 0 { self.held_memory() } else { 0 };
+        held + memory_of_entries(changed)
             + self.new_secrets(part).map(|(name, _)| memory_of_secret(part, name)).sum::<usize>()
+    }
+
+    fn held_memory(&self) -> usize {
+        memory_of_entries(Size::of_bytes(self.active.recent_routes.total_held_bytes()))
     }
 
     /// Rejects the additions that exceed `budget`. Small namespaces come first, and then older objects. Returns the rest of the budget
@@ -173,8 +184,15 @@ impl Rejections {
     ) -> Option<MemoryBudget> {
         let (document, nothing) = (part.complete_document().to_json(), ServedEntries::default());
         let served = self.active.served_entries.as_ref().unwrap_or(&nothing);
-        let (mut additions, namespaces) =
-            Comparison::new(part, &document, served, &self.postponed_routes).growth();
+        let (mut additions, namespaces) = Comparison {
+            part,
+            document: &document,
+            served,
+            recent: &self.active.recent_routes,
+            postponed: &self.postponed_routes,
+        }
+        .growth();
+        budget.hold(self.held_memory());
         self.add_secrets(part, &mut additions, &mut budget);
         let is_small = |name: &str| namespaces.get(name).is_none_or(NamespaceGrowth::is_small);
 
@@ -205,7 +223,8 @@ impl Rejections {
             return Some(budget);
         }
         overdrafts.settle(|name| {
-            !namespaces.contains_key(name) || covered.contains(name) && !overdrawn.contains(name)
+            namespaces.get(name).is_none_or(|own| own.has_returning_routes)
+                || covered.contains(name) && !overdrawn.contains(name)
         });
         for (name, namespace) in namespaces.into_iter().filter(|(name, _)| overdrawn.contains(name)) {
             let excess = overdrafts.excess_bytes(name, namespace.size.bytes, namespace.urgent_bytes());
@@ -221,7 +240,7 @@ impl Rejections {
         let mut lost_pairs = count_by_namespace(self.active.key_pairs_missing_from(part));
         let secret_counts = count_by_namespace(part.secret_owners.keys());
         for (name, owner) in self.new_secrets(part) {
-            let (bytes, namespace) = (memory_of_secret(part, name), namespace_of_secret(name));
+            let (bytes, namespace) = (memory_of_secret(part, name), namespace_of_entry(name));
             let mut of_owner =
                 additions.range_mut((owner, Addition::Object)..(owner, Addition::Certificate("")));
             if let Some(lost) =
@@ -246,7 +265,7 @@ impl Rejections {
         match addition {
             Addition::Object => self.record_oversized(owner),
             Addition::Routes(indexes) => {
-                self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index].spec));
+                self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index]));
                 true
             }
             Addition::Certificate(name) => self.postpone_secret(name),

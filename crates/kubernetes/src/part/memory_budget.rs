@@ -30,6 +30,9 @@ pub(crate) struct MemoryBudget {
     limit_bytes: i64,
     free_bytes: i64,
     compile_bytes: i64,
+    /// The free memory that is held for routes which may return.
+    #[serde(skip)]
+    held_bytes: i64,
 }
 
 impl MemoryBudget {
@@ -63,10 +66,16 @@ impl MemoryBudget {
         self.free_bytes -= bytes as i64;
     }
 
+    /// Makes the large namespaces leave `bytes` in addition to the reserve.
+    pub(super) fn hold(&mut self, bytes: usize) {
+        self.held_bytes = bytes as i64;
+    }
+
     /// Takes `bytes` from the budget if they fit.
     pub(super) fn take(&mut self, bytes: usize, is_small_namespace: bool) -> bool {
-        let fits =
-            bytes as i64 <= self.spare_bytes() - if is_small_namespace { 0 } else { self.reserve_bytes() };
+        let fits = bytes as i64
+            <= self.spare_bytes()
+                - if is_small_namespace { 0 } else { self.reserve_bytes() + self.held_bytes };
         self.charge(if fits { bytes } else { 0 });
         fits
     }

@@ -46,8 +46,8 @@ pub(crate) fn protection_marker(kind: Kind) -> String {
     format!("{PREFIX}protected-by-{}", kind.name())
 }
 
-/// Returns the namespace of the object from which a stored secret was derived.
-pub(super) fn namespace_of_secret(name: &str) -> &str {
+/// Returns the namespace of the object from which a service or a stored secret was derived.
+pub(super) fn namespace_of_entry(name: &str) -> &str {
     name.strip_prefix(PREFIX).and_then(|label| label.split('.').next()).unwrap_or_default()
 }
 

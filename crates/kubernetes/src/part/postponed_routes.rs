@@ -4,25 +4,28 @@
 //! those routes lacks one of its protections. That is decided again for each translation, because an open route may be added later.
 //! A route that responds itself, for example with a denial or a redirect, counts as protected from every route that forwards.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
+};
 
 use gogate_config::spec::{DocumentSpec, PolicySpec, RouteSpec};
 
 use super::{
-    names::short_hash,
+    names::{namespace_of_entry, short_hash},
     output::{OwnedRoute, Part},
     unused_entries::remove_routes,
 };
 use crate::resources::ObjectId;
 
-/// The postponed routes, by name.
+/// The postponed routes, by name. Each has the revision of its object, so that an edited object is judged again.
 #[derive(Default)]
-pub(crate) struct PostponedRoutes(HashMap<Option<String>, RouteSpec>);
+pub(crate) struct PostponedRoutes(HashMap<Option<String>, Arc<OwnedRoute>>);
 
 /// A reason why a client's request may not reach a service.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Protection {
-    /// A policy that may refuse clients. It is identified by its content, because the names differ between objects.
+    /// A policy that may refuse or restrict requests. It is identified by its content, because the names differ between objects.
     Policy(String),
     /// The verification of client certificates, identified by its mode and its CA.
     ClientCertificate(String),
@@ -33,12 +36,23 @@ enum Protection {
 
 type Protections = BTreeSet<Protection>;
 
-/// The namespace and the protections of the routes that forward requests, by host pattern. A route without a host has the empty pattern.
-pub(super) struct ForwardedHosts<'a>(HashMap<&'a str, HashSet<(Option<&'a str>, Protections)>>);
+/// The namespaces and the protections of the routes that forward requests, by host pattern. A route without a host has the empty pattern.
+struct ForwardedHosts<'a>(HashMap<&'a str, HashSet<(&'a str, Protections)>>);
 
 /// Returns whether a route sends requests to a service, instead of responding itself.
-pub(super) fn forwards(route: &RouteSpec) -> bool {
+fn forwards(route: &RouteSpec) -> bool {
     route.service.is_some() || !route.split.is_empty()
+}
+
+/// Returns the wildcards above `host`, and the empty pattern of the routes without a host.
+pub(super) fn wider_hosts(host: &str) -> impl Iterator<Item = String> {
+    host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..])).chain([String::new()])
+}
+
+/// Returns the namespaces of a route's object and of its services.
+fn namespaces_of(route: &OwnedRoute) -> impl Iterator<Item = &str> {
+    let services = route.spec.service.iter().chain(route.spec.split.iter().flat_map(|share| &share.service));
+    route.namespace().into_iter().chain(services.map(|name| namespace_of_entry(name)))
 }
 
 pub(super) fn is_acme_challenge(route: &RouteSpec) -> bool {
@@ -73,21 +87,18 @@ fn enforced_protections(document: &DocumentSpec, route: &OwnedRoute) -> Protecti
 /// Returns the protections of one policy. A shared policy, which `document` lacks, counts as a protection.
 fn protections_by(document: &DocumentSpec, name: &str) -> Vec<Protection> {
     let Some(policy) = document.policies.get(name) else { return vec![Protection::Policy(name.to_owned())] };
-    let refusal = may_refuse_clients(policy).then(|| Protection::Policy(short_hash(policy)));
+    let refusal = may_restrict_requests(policy).then(|| Protection::Policy(short_hash(policy)));
     refusal.into_iter().chain((policy.https_only == Some(true)).then_some(Protection::HttpsOnly)).collect()
 }
 
-fn may_refuse_clients(policy: &PolicySpec) -> bool {
+fn may_restrict_requests(policy: &PolicySpec) -> bool {
     let other_keys = PolicySpec {
         add_prefix: None,
-        body_limit: None,
         buffer: None,
-        cors: None,
         error_service: None,
         https_only: None,
         max_in_flight: None,
         replace_path: None,
-        request_headers: None,
         response_headers: None,
         strip_prefix: None,
         ..policy.clone()
@@ -96,7 +107,7 @@ fn may_refuse_clients(policy: &PolicySpec) -> bool {
 }
 
 impl<'a> ForwardedHosts<'a> {
-    pub fn new(document: &DocumentSpec, routes: impl Iterator<Item = &'a OwnedRoute>) -> Self {
+    fn new(document: &DocumentSpec, routes: impl Iterator<Item = &'a OwnedRoute>) -> Self {
         let mut hosts = Self(HashMap::new());
         hosts.extend(document, routes);
         hosts
@@ -104,29 +115,23 @@ impl<'a> ForwardedHosts<'a> {
 
     fn extend(&mut self, document: &DocumentSpec, routes: impl Iterator<Item = &'a OwnedRoute>) {
         for route in routes.filter(|route| forwards(&route.spec)) {
-            let protections = enforced_protections(document, route);
-            self.0.entry(route.host()).or_default().insert((route.namespace(), protections));
+            let entries =
+                namespaces_of(route).map(|namespace| (namespace, enforced_protections(document, route)));
+            self.0.entry(route.host()).or_default().extend(entries);
         }
     }
 
-    /// Returns whether the requests of `route` may reach a service of its namespace or its host through the other routes.
-    pub fn covers(&self, route: &OwnedRoute) -> bool {
-        self.fallbacks_of(route).next().is_some()
-    }
-
-    /// Returns whether the requests of `route` may reach such a service without passing all protections of `route`.
+    /// Returns whether the requests of `route` may reach a service through the other routes without passing all protections of `route`.
     fn exposes(&self, document: &DocumentSpec, route: &OwnedRoute) -> bool {
         let required = required_protections(document, route);
         self.fallbacks_of(route).any(|protections| !required.is_subset(protections))
     }
 
-    /// Returns the protections of the routes for the same host, and of the routes of the same namespace with a wider host pattern.
+    /// Returns the protections of the routes for the same host, and of those with a wider host pattern that share a namespace with `route`.
     fn fallbacks_of(&self, route: &OwnedRoute) -> impl Iterator<Item = &Protections> {
         let host = route.host();
-        let wider =
-            host.match_indices('.').map(|(dot, _)| format!("*{}", &host[dot..])).chain([String::new()]);
-        let of_wider = wider.filter_map(|pattern| self.0.get(&*pattern)).flatten();
-        let related = of_wider.filter(|(namespace, _)| *namespace == route.namespace());
+        let of_wider = wider_hosts(host).filter_map(|pattern| self.0.get(&*pattern)).flatten();
+        let related = of_wider.filter(|(namespace, _)| namespaces_of(route).any(|own| own == *namespace));
         self.0.get(host).into_iter().flatten().chain(related).map(|(_, protections)| protections)
     }
 }
@@ -134,12 +139,12 @@ impl<'a> ForwardedHosts<'a> {
 impl PostponedRoutes {
     /// Returns whether a route of a translation can be postponed. A route that has stayed although it is postponed is exposed, and a
     /// postponed challenge would let a certificate expire.
-    pub(super) fn accepts(&self, route: &RouteSpec) -> bool {
-        !self.contains(route) && !is_acme_challenge(route)
+    pub(super) fn accepts(&self, route: &OwnedRoute) -> bool {
+        !self.contains(route) && !is_acme_challenge(&route.spec)
     }
 
-    pub(super) fn extend<'a>(&mut self, routes: impl Iterator<Item = &'a RouteSpec>) {
-        self.0.extend(routes.map(|route| (route.name.clone(), route.clone())));
+    pub(super) fn extend<'a>(&mut self, routes: impl Iterator<Item = &'a Arc<OwnedRoute>>) {
+        self.0.extend(routes.map(|route| (route.spec.name.clone(), Arc::clone(route))));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -152,8 +157,7 @@ impl PostponedRoutes {
             return BTreeSet::new();
         }
         let exposed = self.exposed_routes(part);
-        let is_removed =
-            |route: &OwnedRoute| self.contains(&route.spec) && !exposed.contains(&route.spec.name);
+        let is_removed = |route: &OwnedRoute| self.contains(route) && !exposed.contains(&route.spec.name);
         let removed = part.routes.iter().filter(|route| is_removed(route));
         let objects = removed.filter_map(|route| Some(route.owner.as_ref()?.id.clone())).collect();
         remove_routes(part, is_removed);
@@ -167,15 +171,17 @@ impl PostponedRoutes {
         }
     }
 
-    fn contains(&self, route: &RouteSpec) -> bool {
-        self.0.get(&route.name) == Some(route)
+    fn contains(&self, route: &OwnedRoute) -> bool {
+        let revision = |route: &OwnedRoute| route.owner.as_ref().map(|owner| owner.revision);
+        self.0
+            .get(&route.spec.name)
+            .is_some_and(|own| own.spec == route.spec && revision(own) == revision(route))
     }
 
     /// Returns the names of the postponed routes that must stay. A route that stays can in turn receive the requests of another one.
     fn exposed_routes(&self, part: &Part) -> HashSet<Option<String>> {
         let (document, routes) = (&part.document, part.routes.iter().map(|route| &**route));
-        let (mut protected, remaining): (Vec<_>, Vec<_>) =
-            routes.partition(|route| self.contains(&route.spec));
+        let (mut protected, remaining): (Vec<_>, Vec<_>) = routes.partition(|route| self.contains(route));
         protected.retain(|route| is_protected(document, route));
         let (mut forwarded, mut names) =
             (ForwardedHosts::new(document, remaining.into_iter()), HashSet::new());

@@ -9,10 +9,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::{
-    output::{Part, ServerNameClaim},
-    postponed_routes::forwards,
-};
+use super::output::{Part, ServerNameClaim};
 use crate::resources::object::Owner;
 
 /// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
@@ -37,14 +34,23 @@ impl Growth {
 /// The sizes of the active part's routes by label, its listeners with their server names, and its regular expressions.
 #[derive(Default)]
 pub(crate) struct ServedEntries {
-    bytes_by_label: HashMap<String, usize>,
-    routes_by_label: HashMap<String, usize>,
+    pub(super) bytes_by_label: HashMap<String, usize>,
+    routes_by_label: HashMap<String, LabelledRoutes>,
     /// The listeners and the match of each route.
-    matches: HashSet<String>,
+    pub(super) matches: HashSet<String>,
     listeners: HashSet<String>,
     server_names: HashSet<String>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
     expressions: HashSet<(String, String)>,
+}
+
+/// The active routes that have the same label, and therefore the same object.
+#[derive(Default)]
+struct LabelledRoutes {
+    count: usize,
+    forwarding_count: usize,
+    /// The host patterns. A route without a host has the empty pattern.
+    hosts: HashSet<String>,
 }
 
 impl ServedEntries {
@@ -54,9 +60,13 @@ impl ServedEntries {
         let expression = |route: &Value| {
             Some((host_of(route).to_owned(), route["match"]["path_regex"].as_str()?.to_owned()))
         };
-        let mut routes_by_label = HashMap::new();
-        for label in items(&active["routes"]).filter_map(label_of) {
-            *routes_by_label.entry(label.to_owned()).or_default() += 1;
+        let mut routes_by_label = HashMap::<_, LabelledRoutes>::new();
+        for route in items(&active["routes"]) {
+            let Some(label) = label_of(route) else { continue };
+            let routes = routes_by_label.entry(label.to_owned()).or_default();
+            routes.count += 1;
+            routes.forwarding_count += usize::from(has_service(route));
+            routes.hosts.insert(host_of(route).to_owned());
         }
         Self {
             routes_by_label,
@@ -97,11 +107,20 @@ impl ServedEntries {
         self.matches.contains(&match_of(route))
     }
 
-    /// Returns the number of matches that one object has in the active part, and that its `routes` no longer have.
+    /// Returns the number of matches that one object has in the active part, and that its `routes` no longer have or no longer forward.
     pub(super) fn lost_matches(&self, routes: &[&Value]) -> usize {
-        let labels: HashSet<_> = routes.iter().filter_map(|route| label_of(route)).collect();
-        let active: usize = labels.into_iter().filter_map(|label| self.routes_by_label.get(label)).sum();
-        active.saturating_sub(routes.iter().filter(|route| self.has_match_of(route)).count())
+        let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(label));
+        let (all, forwarding) =
+            active.fold((0, 0), |sums, own| (sums.0 + own.count, sums.1 + own.forwarding_count));
+        let retained: Vec<_> = routes.iter().filter(|route| self.has_match_of(route)).collect();
+        let still_forwarding = retained.iter().filter(|route| has_service(route)).count();
+        usize::max(all.saturating_sub(retained.len()), forwarding.saturating_sub(still_forwarding))
+    }
+
+    /// Returns the host patterns that the object with these `routes` has in the active part.
+    pub(super) fn hosts_of(&self, routes: &[&Value]) -> HashSet<&str> {
+        let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(label));
+        active.flat_map(|own| own.hosts.iter().map(String::as_str)).collect()
     }
 
     pub(super) fn has_expression(&self, host: Option<&str>, regex: &str) -> bool {
@@ -133,7 +152,7 @@ impl ServedEntries {
         let mut matched = HashMap::<&Owner, usize>::new();
         for (own, route) in part.routes.iter().zip(items(&document["routes"])) {
             if let Some(owner) =
-                own.owner.as_deref().filter(|_| forwards(&own.spec) && self.has_match_of(route))
+                own.owner.as_deref().filter(|_| has_service(route) && self.has_match_of(route))
             {
                 *matched.entry(owner).or_default() += route.to_string().len();
             }
@@ -168,17 +187,25 @@ fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {
     document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len()
 }
 
+fn has_service(route: &Value) -> bool {
+    !route["service"].is_null() || !route["split"].is_null()
+}
+
 fn host_of(route: &Value) -> &str {
     route["match"]["host"].as_str().unwrap_or_default()
 }
 
-fn match_of(route: &Value) -> String {
+pub(super) fn match_of(route: &Value) -> String {
     format!("{}{}", route["listeners"], route["match"])
 }
 
 /// Returns the name of a route without the hash. It contains the name of the route's object.
 fn label_of(route: &Value) -> Option<&str> {
     Some(route["name"].as_str()?.rsplit_once('.')?.0)
+}
+
+pub(super) fn labels_of<'a>(routes: &[&'a Value]) -> HashSet<&'a str> {
+    routes.iter().filter_map(|route| label_of(route)).collect()
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

@@ -367,6 +367,7 @@ fn every_kind_of_restriction_is_added_to_a_served_host_when_the_memory_is_full()
             ),
             ("mixed", "saas-n2.shop.test/admin", json!({ "allowlist-source-range": "192.0.2.0/24" })),
             ("login", "saas-n3.shop.test/admin", json!({ "force-ssl-redirect": "true" })),
+            ("form", "saas-n4.shop.test/admin", json!({ "proxy-body-size": "1k" })),
             ("partner", "partner.saas.test/admin", json!({ "auth-tls-secret": "saas/ca" })),
         ] {
             let mut new = manifest(&format!("Prefix {rule} web"), &[]);
@@ -381,7 +382,8 @@ fn every_kind_of_restriction_is_added_to_a_served_host_when_the_memory_is_full()
     let _controller = servers.start_controller();
     servers.wait_until(|state| has_event(state, "mixed", "memory"));
     servers.update(|state| {
-        for host in ["saas-n0.shop.test", "saas-n1.shop.test", "saas-n2.shop.test", "saas-n3.shop.test"] {
+        for host in (0..5).map(|number| format!("saas-n{number}.shop.test")) {
+            let host = &*host;
             assert!(route_for(state, host, "/0").unwrap()["service"].is_string(), "{host}");
             assert!(route_for(state, host, "/admin").is_some(), "{host}");
         }
@@ -542,6 +544,86 @@ fn a_host_that_only_redirects_gets_a_challenge_when_the_memory_is_full() {
     });
     let _controller = servers.start_controller();
     servers.wait_until(|state| route_for(state, host, challenge).is_some());
+}
+
+#[test]
+fn a_narrowed_route_keeps_its_requests_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        add(state, "ingresses", "saas/root", manifest("Prefix root.test/ web", &[]));
+        add(state, "ingresses", "saas/wildcard", manifest("Prefix *.saas.test/0 web", &[]));
+    });
+    servers.update(|state| {
+        let paths = ingress(state, "n0")["spec"]["rules"][0]["http"].clone();
+        ingress(state, "root")["spec"]["rules"][0]["http"] = paths.clone();
+        let rule = |host| json!({ "host": host, "http": paths });
+        ingress(state, "wildcard")["spec"]["rules"] = ["a.saas.test", "b.saas.test"].map(rule).into();
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        ["root.test", "a.saas.test", "b.saas.test"].iter().all(|host| route_for(state, host, "/19").is_some())
+    });
+}
+
+#[test]
+fn a_route_returns_after_a_brief_absence_when_the_memory_is_full() {
+    let servers = full_servers(|_| ());
+    servers.update(|state| add_ingress(state, "saas/waiting", 1, false));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "waiting", "memory"));
+    for (class, is_served) in [("mistyped", false), ("gogate", true)] {
+        servers.update(|state| {
+            ingress(state, "n0")["spec"]["ingressClassName"] = json!(class);
+            state.watch_generation += 1;
+        });
+        servers.wait_until(|state| serves(state, "saas-n0.shop.test") == is_served);
+    }
+}
+
+#[test]
+fn waiting_objects_do_not_take_the_memory_of_routes_that_were_just_removed() {
+    let servers = servers_with_a_shop(|_| ());
+    servers.update(add_customers);
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n99", "memory"));
+    let served_count = |state: &MockState| {
+        (0..100).filter(|number| serves(state, &format!("saas-n{number}.shop.test"))).count()
+    };
+    let (before, first_part) = servers.update(|state| (served_count(state), state.parts.len()));
+    for (class, marker) in [("mistyped", "shop/first"), ("mistyped", "shop/second"), ("gogate", "shop/third")]
+    {
+        servers.update(|state| {
+            (0..15).for_each(|number| {
+                ingress(state, &format!("n{number}"))["spec"]["ingressClassName"] = json!(class);
+            });
+            add_ingress(state, marker, 1, false);
+            state.watch_generation += 1;
+        });
+        servers.wait_until(|state| serves(state, &format!("{}.shop.test", marker.replace('/', "-"))));
+    }
+    servers.update(|state| {
+        assert!(before > 15 && serves(state, "saas-n14.shop.test"), "{before}");
+        let waiting = format!("saas-n{}.shop.test", before + 5);
+        assert!(state.parts[first_part..].iter().all(|part| !part.to_string().contains(&waiting)));
+    });
+}
+
+#[test]
+fn a_restriction_is_served_if_another_namespace_forwards_its_host_to_the_same_service() {
+    let servers = full_servers(|state| {
+        let from = json!({ "group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "namespace": "shop" });
+        let grant = json!({ "from": [from], "to": [{ "group": "", "kind": "Service" }] });
+        add(state, "referencegrants", "saas/shop", json!({ "spec": grant }));
+        let rule = json!({ "backendRefs": [{ "namespace": "saas", "name": "web", "port": 80 }] });
+        let spec =
+            json!({ "parentRefs": [{ "name": "edge" }], "hostnames": ["*.sites.test"], "rules": [rule] });
+        add(state, "httproutes", "shop/sites", json!({ "spec": spec }));
+    });
+    servers.update(|state| {
+        add(state, "ingresses", "saas/admin", manifest("Prefix admin.sites.test/ web", &[]));
+        protect(state, "admin");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| serves(state, "admin.sites.test"));
 }
 
 #[test]
