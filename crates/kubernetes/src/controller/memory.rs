@@ -16,7 +16,7 @@ pub(super) struct MemoryGauge {
     pub is_current: bool,
     /// The budget that remained when objects or certificates were last left out.
     pub exhausted_at: Option<MemoryBudget>,
-    /// When that was. It is not reset when those objects are tried again.
+    /// The time at which objects or certificates were last left out. Unlike `exhausted_at`, it is not reset before a retry.
     last_exhaustion: Option<Instant>,
     pub overdrafts: Overdrafts,
 }
