@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::served::{ServedEntries, labels_of, match_of};
 
-/// How long the memory of removed routes is held for their return.
+/// For this time after a route is removed, the objects that wait for memory may not use the memory of that route.
 pub(crate) const HOLD_TIME: Duration = Duration::from_secs(600);
 
 /// The remembered matches are dropped beyond this number, which exceeds the number of routes that fit into a part.

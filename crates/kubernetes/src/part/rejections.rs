@@ -30,7 +30,7 @@ pub struct Rejections {
     has_excess_expressions: bool,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
-    /// The new routes of served objects for which the nodes lack the memory.
+    /// The new routes for which the nodes lack the memory.
     pub(crate) postponed_routes: PostponedRoutes,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
