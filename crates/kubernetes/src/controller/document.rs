@@ -425,7 +425,7 @@ impl<'a> DocumentSync<'a> {
         let rejections = &mut self.gateway.rejections;
         if rejections.active.served_entries.is_none() {
             let served = ServedEntries::of(&self.admin.active_part().await?.0);
-            rejections.active.recent_routes.record(&served, Instant::now().into_std());
+            rejections.active.recent_entries.record(&served, Instant::now().into_std());
             rejections.active.served_entries = Some(served);
         }
         Ok(rejections)

@@ -1,7 +1,7 @@
 //! The facts about the running gateway on which a translation depends.
 
 use std::{
-    collections::{BTreeSet, HashSet, VecDeque},
+    collections::{BTreeSet, HashMap, HashSet, VecDeque},
     ops::Bound,
 };
 
@@ -10,7 +10,7 @@ use gogate_config::spec::Credential;
 use super::{
     names::{entry_name, identifying_label, label_prefix_of, namespace_of_entry},
     output::Part,
-    recent_routes::RecentRoutes,
+    recent_entries::RecentEntries,
     served::ServedEntries,
 };
 use crate::resources::{Kind, QualifiedName};
@@ -29,13 +29,15 @@ pub(crate) struct ActiveDocument {
     pub key_pairs: BTreeSet<String>,
     /// The latest key pairs that the part has lost without a successor, oldest first. The gateway cannot report them.
     pub removed_key_pairs: VecDeque<String>,
+    /// The sizes of the active and the removed key pairs, as far as the controller has read their values.
+    pub key_pair_bytes: HashMap<String, usize>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
     /// The name of each key pair with each host for which it is served.
     pub served_hosts: HashSet<(String, String)>,
     /// Is `None` until a limit is reached, because measuring the active part takes time.
     pub served_entries: Option<ServedEntries>,
-    pub recent_routes: RecentRoutes,
+    pub recent_entries: RecentEntries,
     /// The optional kinds on which protected routes depended when the document was read.
     pub protecting_kinds: Vec<Kind>,
     /// The kinds of which each watched namespace had objects when the document was read, with the namespace's name and UID.
@@ -50,6 +52,12 @@ impl ActiveDocument {
         self.removed_key_pairs.extend(removed);
         self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_KEY_PAIRS_MAX));
         self.key_pairs.clone_from(&part.key_pairs);
+        let size_of = |name: &String| {
+            let bytes = part.secrets.get(name).map(String::len).or(self.key_pair_bytes.get(name).copied())?;
+            Some((name.clone(), bytes))
+        };
+        self.key_pair_bytes =
+            self.key_pairs.iter().chain(&self.removed_key_pairs).filter_map(size_of).collect();
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
         self.served_hosts =
@@ -58,7 +66,9 @@ impl ActiveDocument {
 
     /// Takes over what only the controller remembers from an `earlier` reading of the document.
     pub fn inherit(&mut self, earlier: Self) {
-        (self.removed_key_pairs, self.recent_routes) = (earlier.removed_key_pairs, earlier.recent_routes);
+        self.removed_key_pairs = earlier.removed_key_pairs;
+        self.key_pair_bytes = earlier.key_pair_bytes;
+        self.recent_entries = earlier.recent_entries;
     }
 
     /// Returns the active key pairs of which `part` has no version.
@@ -86,19 +96,18 @@ impl ActiveDocument {
 
     /// Returns whether the active part uses the stored secret `name`, or an earlier value of the same object.
     pub fn uses_version_of(&self, name: &str) -> bool {
-        self.has_key_pair_version_of(name) || has_version_of(&self.other_secrets, name)
+        has_version_of(&self.key_pairs, name) || has_version_of(&self.other_secrets, name)
     }
 
-    /// Like [`Self::uses_version_of`], for certificates alone.
-    pub fn has_key_pair_version_of(&self, name: &str) -> bool {
-        has_version_of(&self.key_pairs, name)
+    /// Returns the active key pair that is `name`, or an earlier value of the same Secret.
+    pub fn key_pair_version_of(&self, name: &str) -> Option<&String> {
+        versions_of(&self.key_pairs, name).first().copied()
     }
 
-    /// Returns whether an earlier value of the key pair `name` is among the latest that were removed.
-    pub fn has_recently_removed(&self, name: &str) -> bool {
-        label_prefix_of(name).is_some_and(|prefix| {
-            self.removed_key_pairs.iter().any(|removed| label_prefix_of(removed) == Some(prefix))
-        })
+    /// Returns an earlier value of the key pair `name`, if it is among the latest that were removed.
+    pub fn removed_version_of(&self, name: &str) -> Option<&String> {
+        let prefix = label_prefix_of(name)?;
+        self.removed_key_pairs.iter().rfind(|removed| label_prefix_of(removed) == Some(prefix))
     }
 
     /// Returns the stored passwords or CA certificates with this label, or `None` if there are none or several.
@@ -119,7 +128,11 @@ fn served_hosts(part: &Part) -> impl Iterator<Item = (&str, &str)> {
 }
 
 fn has_version_of(names: &BTreeSet<String>, name: &str) -> bool {
-    !versions(names, label_prefix_of(name).unwrap_or(name), name.len()).is_empty()
+    !versions_of(names, name).is_empty()
+}
+
+fn versions_of<'a>(names: &'a BTreeSet<String>, name: &str) -> Vec<&'a String> {
+    versions(names, label_prefix_of(name).unwrap_or(name), name.len())
 }
 
 fn names_with_label<'a>(names: &'a BTreeSet<String>, label: &str) -> Vec<&'a String> {

@@ -4,7 +4,8 @@
 //! Growth that cannot wait, such as a protection for a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the
 //! objects that have grown are left out.
 //!
-//! A certificate is admitted if it takes the place of another one, or if its Secret was deleted and created again.
+//! A certificate is admitted if it takes the place of another one, or if its Secret was deleted and created again. If it is much larger
+//! than its predecessor, the difference must fit into the budget.
 
 use std::{
     cmp::Reverse,
@@ -15,14 +16,14 @@ use serde_json::Value;
 
 use super::{
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
-    memory_budget::{MemoryBudget, memory_of_entries, memory_of_secret},
+    memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_key_pair, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
     postponed_routes::{PostponedRoutes, is_acme_challenge, is_protected, wider_hosts},
-    recent_routes::RecentRoutes,
+    recent_entries::RecentEntries,
     rejections::Rejections,
-    served::{Growth, ServedEntries},
+    served::{Growth, ServedEntries, listener_entries_by_owner},
 };
 use crate::resources::object::Owner;
 
@@ -41,10 +42,27 @@ enum Addition<'a> {
     Routes(Vec<usize>),
     /// The stored secret with a further certificate of a served object.
     Certificate(&'a str),
+    /// The stored secret with a certificate that is much larger than the one that it replaces.
+    LargerCertificate(&'a str),
 }
 
 /// The memory that each addition needs.
 type Additions<'a> = BTreeMap<(&'a Owner, Addition<'a>), usize>;
+
+/// A key pair of the part that takes the place of another one.
+#[derive(Clone, Copy)]
+struct Replacement<'a> {
+    name: &'a str,
+    owner: &'a Owner,
+    /// The size of the replaced key pair, or `None` if the controller has never read it.
+    previous_bytes: Option<usize>,
+}
+
+impl Replacement<'_> {
+    fn added_memory(self, part: &Part) -> usize {
+        memory_of_larger_key_pair(part, self.name, self.previous_bytes)
+    }
+}
 
 /// The growth of one object that cannot be postponed.
 struct UrgentGrowth<'a> {
@@ -78,7 +96,7 @@ struct Comparison<'a, 's> {
     /// The JSON of `part`.
     document: &'s Value,
     served: &'s ServedEntries,
-    recent: &'s RecentRoutes,
+    recent: &'s RecentEntries,
     postponed: &'s PostponedRoutes,
 }
 
@@ -89,6 +107,7 @@ impl<'a> Comparison<'a, '_> {
         let new_gateways = self.served.new_gateways(self.part, self.document).into_iter();
         sizes.extend(new_gateways.map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
         let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
+        let mut listener_entries = listener_entries_by_owner(self.part, self.document);
         let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
         for (index, route) in self.part.routes.iter().enumerate() {
             route.owner.iter().for_each(|owner| routes_by_owner.entry(owner).or_default().push(index));
@@ -101,14 +120,19 @@ impl<'a> Comparison<'a, '_> {
             let (growth, added_bytes) =
                 growth_by_owner.get(owner).copied().unwrap_or((Growth::New, size.bytes));
             let routes = Vec::from_iter(indexes.iter().map(|index| self.route(*index)));
-            let held_bytes = self.recent.held_bytes_for(&routes);
+            let entries = listener_entries.remove(owner).unwrap_or_default();
+            let held_bytes =
+                self.recent.held_bytes_of_routes(&routes, self.served) + self.recent.held_bytes_of(&entries);
             if (1..=held_bytes).contains(&added_bytes) {
                 namespace.has_returning_routes = true;
                 continue;
             }
             let added_bytes = added_bytes.saturating_sub(held_bytes);
             let is_new = growth == Growth::New && held_bytes == 0;
-            if is_new && !indexes.iter().any(|index| self.may_be_needed(*index)) {
+            if is_new
+                && !indexes.iter().any(|index| self.may_be_needed(*index))
+                && !entries.iter().any(|id| self.recent.contains(id))
+            {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
             }
@@ -155,10 +179,10 @@ impl<'a> Comparison<'a, '_> {
     }
 }
 
-fn count_by_namespace<'a>(secrets: impl Iterator<Item = &'a String>) -> HashMap<&'a str, usize> {
-    let mut counts = HashMap::new();
-    secrets.for_each(|name| *counts.entry(namespace_of_entry(name)).or_default() += 1);
-    counts
+fn group_by_namespace<'a>(secrets: impl Iterator<Item = &'a String>) -> HashMap<&'a str, Vec<&'a String>> {
+    let mut groups = HashMap::<_, Vec<_>>::new();
+    secrets.for_each(|name| groups.entry(namespace_of_entry(name)).or_default().push(name));
+    groups
 }
 
 impl Rejections {
@@ -168,10 +192,11 @@ impl Rejections {
         let held = if changed.bytes > 0 { self.held_memory() } else { 0 };
         held + memory_of_entries(changed)
             + self.new_secrets(part).map(|(name, _)| memory_of_secret(part, name)).sum::<usize>()
+            + self.renewals(part).map(|renewal| renewal.added_memory(part)).sum::<usize>()
     }
 
     fn held_memory(&self) -> usize {
-        memory_of_entries(Size::of_bytes(self.active.recent_routes.total_held_bytes()))
+        memory_of_entries(Size::of_bytes(self.active.recent_entries.total_held_bytes()))
     }
 
     /// Rejects the additions that exceed `budget`. Small namespaces come first, and then older objects. Returns the rest of the budget
@@ -188,7 +213,7 @@ impl Rejections {
             part,
             document: &document,
             served,
-            recent: &self.active.recent_routes,
+            recent: &self.active.recent_entries,
             postponed: &self.postponed_routes,
         }
         .growth();
@@ -212,7 +237,9 @@ impl Rejections {
         let mut has_progress = false;
         for ((owner, addition), bytes) in additions {
             let namespace = &*owner.id.name.namespace;
-            if budget.take(bytes, is_small(namespace)) {
+            if let Addition::LargerCertificate(name) = addition {
+                has_progress |= !budget.take_for_renewal(bytes) && self.postpone_secret(name);
+            } else if budget.take(bytes, is_small(namespace)) {
                 covered.insert(namespace);
             } else {
                 has_progress |= self.reject_addition(part, owner, addition);
@@ -237,27 +264,49 @@ impl Rejections {
     /// `budget`.
     fn add_secrets<'a>(&self, part: &'a Part, additions: &mut Additions<'a>, budget: &mut MemoryBudget) {
         let successors = self.active.successors_in(part);
-        let mut lost_pairs = count_by_namespace(self.active.key_pairs_missing_from(part));
-        let secret_counts = count_by_namespace(part.secret_owners.keys());
+        let mut lost_pairs = group_by_namespace(self.active.key_pairs_missing_from(part));
+        let secrets = group_by_namespace(part.secret_owners.keys());
+        let has_many_secrets = |name: &str| secrets[namespace_of_entry(name)].len() > FEW_SECRETS_MAX;
+        let mut replacements = Vec::from_iter(self.renewals(part));
         for (name, owner) in self.new_secrets(part) {
-            let (bytes, namespace) = (memory_of_secret(part, name), namespace_of_entry(name));
+            let bytes = memory_of_secret(part, name);
+            let lost = lost_pairs.get_mut(namespace_of_entry(name)).filter(|_| successors.contains(name));
             let mut of_owner =
                 additions.range_mut((owner, Addition::Object)..(owner, Addition::Certificate("")));
-            if let Some(lost) =
-                lost_pairs.get_mut(namespace).filter(|lost| **lost > 0 && successors.contains(name))
-            {
-                *lost -= 1;
+            if let Some(previous) = lost.and_then(Vec::pop) {
+                replacements.push(self.replacement(name, owner, previous));
             } else if let Some((_, of_addition)) = of_owner.next() {
                 *of_addition += bytes;
-            } else if (part.key_pairs.contains(name) || self.is_deferred(name))
-                && !self.active.has_recently_removed(name)
-                && secret_counts[namespace] > FEW_SECRETS_MAX
-            {
+            } else if let Some(previous) = self.active.removed_version_of(name) {
+                budget.charge(bytes);
+                replacements.push(self.replacement(name, owner, previous));
+            } else if (part.key_pairs.contains(name) || self.is_deferred(name)) && has_many_secrets(name) {
                 additions.insert((owner, Addition::Certificate(name)), bytes);
             } else {
                 budget.charge(bytes);
             }
         }
+        for replacement in replacements {
+            let (Replacement { name, owner, .. }, bytes) = (replacement, replacement.added_memory(part));
+            if bytes > 0 && has_many_secrets(name) {
+                additions.insert((owner, Addition::LargerCertificate(name)), bytes);
+            } else {
+                budget.charge(bytes);
+            }
+        }
+    }
+
+    fn replacement<'a>(&self, name: &'a str, owner: &'a Owner, previous: &str) -> Replacement<'a> {
+        Replacement { name, owner, previous_bytes: self.active.key_pair_bytes.get(previous).copied() }
+    }
+
+    /// Returns the key pairs of which the active part uses an earlier version.
+    fn renewals<'a>(&self, part: &'a Part) -> impl Iterator<Item = Replacement<'a>> {
+        let changed = part.key_pairs.iter().filter(|name| !self.active.key_pairs.contains(*name));
+        changed.filter_map(|name| {
+            let owner = part.secret_owners.get(name)?.as_deref()?;
+            Some(self.replacement(name, owner, self.active.key_pair_version_of(name)?))
+        })
     }
 
     /// Returns `false` if the addition was already rejected.
@@ -268,7 +317,7 @@ impl Rejections {
                 self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index]));
                 true
             }
-            Addition::Certificate(name) => self.postpone_secret(name),
+            Addition::Certificate(name) | Addition::LargerCertificate(name) => self.postpone_secret(name),
         }
     }
 
@@ -307,7 +356,7 @@ impl Rejections {
     fn new_secrets<'a>(&self, part: &'a Part) -> impl Iterator<Item = (&'a str, &'a Owner)> {
         // `other_secrets` also has the deferred secrets, which the gateway does not use yet.
         let is_used = |name: &str| {
-            self.active.has_key_pair_version_of(name)
+            self.active.key_pair_version_of(name).is_some()
                 || !self.is_deferred(name) && self.active.uses_version_of(name)
         };
         let new = part.secret_owners.iter().filter(move |(name, _)| !is_used(name));

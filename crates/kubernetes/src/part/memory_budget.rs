@@ -17,6 +17,13 @@ const MEMORY_PER_SECRET_BYTE: usize = 12;
 /// The assumed size of a deferred secret. An RSA key with a chain of three certificates has this size.
 const DEFERRED_SECRET_BYTES: usize = 5 << 10;
 
+/// The assumed size of a replaced key pair that the controller has never read. An ECDSA key with one certificate has this size.
+const UNKNOWN_KEY_PAIR_BYTES: usize = 1 << 10;
+
+/// A key pair may exceed its predecessor by the predecessor's size divided by this number, because the sizes of signatures and of
+/// intermediate certificates vary between ordinary renewals.
+const RENEWAL_TOLERANCE_DIVISOR: usize = 8;
+
 /// Large namespaces leave the memory limit divided by this number to the small ones. It exceeds the amount by which a node's memory varies
 /// between measurements.
 const RESERVE_DIVISOR: i64 = 8;
@@ -73,9 +80,17 @@ impl MemoryBudget {
 
     /// Takes `bytes` from the budget if they fit.
     pub(super) fn take(&mut self, bytes: usize, is_small_namespace: bool) -> bool {
-        let fits = bytes as i64
-            <= self.spare_bytes()
-                - if is_small_namespace { 0 } else { self.reserve_bytes() + self.held_bytes };
+        self.take_leaving(bytes, if is_small_namespace { 0 } else { self.reserve_bytes() + self.held_bytes })
+    }
+
+    /// Takes `bytes` for a larger certificate of a large namespace if they fit. The previous certificate will expire, so the new one may
+    /// use half of the reserve.
+    pub(super) fn take_for_renewal(&mut self, bytes: usize) -> bool {
+        self.take_leaving(bytes, self.reserve_bytes() / 2)
+    }
+
+    fn take_leaving(&mut self, bytes: usize, left_bytes: i64) -> bool {
+        let fits = bytes as i64 <= self.spare_bytes() - left_bytes;
         self.charge(if fits { bytes } else { 0 });
         fits
     }
@@ -88,4 +103,15 @@ pub(super) fn memory_of_entries(size: Size) -> usize {
 pub(super) fn memory_of_secret(part: &Part, name: &str) -> usize {
     MEMORY_PER_SECRET
         + part.secrets.get(name).map_or(DEFERRED_SECRET_BYTES, String::len) * MEMORY_PER_SECRET_BYTE
+}
+
+/// Returns the memory that the key pair `name` needs beyond the one that it replaces. A deferred key pair is judged once it is stored.
+pub(super) fn memory_of_larger_key_pair(part: &Part, name: &str, previous_bytes: Option<usize>) -> usize {
+    let previous_bytes = previous_bytes.unwrap_or(UNKNOWN_KEY_PAIR_BYTES);
+    let added_bytes = part.secrets.get(name).map_or(0, String::len).saturating_sub(previous_bytes);
+    if added_bytes > previous_bytes / RENEWAL_TOLERANCE_DIVISOR {
+        added_bytes * MEMORY_PER_SECRET_BYTE
+    } else {
+        0
+    }
 }

@@ -31,14 +31,26 @@ impl Growth {
     }
 }
 
-/// The sizes of the active part's routes by label, its listeners with their server names, and its regular expressions.
+/// Identifies the entries that an object has in a part, independently of their content.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) enum EntryId {
+    /// The routes with this label, and the policies and services that they use.
+    Routes(String),
+    /// A listener, without the entries of its server names.
+    Listener(String),
+    ServerName {
+        listener: String,
+        name: String,
+    },
+}
+
+/// The sizes of the active part's routes, listeners and server names, and its regular expressions.
 #[derive(Default)]
 pub(crate) struct ServedEntries {
-    pub(super) bytes_by_label: HashMap<String, usize>,
-    routes_by_label: HashMap<String, LabelledRoutes>,
-    /// The listeners and the match of each route.
-    pub(super) matches: HashSet<String>,
-    listeners: HashSet<String>,
+    pub(super) bytes: HashMap<EntryId, usize>,
+    routes_by_label: HashMap<EntryId, LabelledRoutes>,
+    /// The label and the size of each route, by the route's listeners and match.
+    pub(super) matches: HashMap<String, (EntryId, usize)>,
     server_names: HashSet<String>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
     expressions: HashSet<(String, String)>,
@@ -60,24 +72,24 @@ impl ServedEntries {
         let expression = |route: &Value| {
             Some((host_of(route).to_owned(), route["match"]["path_regex"].as_str()?.to_owned()))
         };
-        let mut routes_by_label = HashMap::<_, LabelledRoutes>::new();
+        let (mut routes_by_label, mut matches) = (HashMap::<_, LabelledRoutes>::new(), HashMap::new());
         for route in items(&active["routes"]) {
             let Some(label) = label_of(route) else { continue };
-            let routes = routes_by_label.entry(label.to_owned()).or_default();
+            matches.insert(match_of(route), (label.clone(), route.to_string().len()));
+            let routes = routes_by_label.entry(label).or_default();
             routes.count += 1;
             routes.forwarding_count += usize::from(has_service(route));
             routes.hosts.insert(host_of(route).to_owned());
         }
+        let mut bytes = route_bytes(active, |_, label| Some(label));
+        for (name, listener) in members(&active["listeners"]) {
+            bytes.extend(listener_bytes(name, listener));
+        }
         Self {
+            bytes,
             routes_by_label,
-            matches: items(&active["routes"]).map(match_of).collect(),
+            matches,
             expressions: items(&active["routes"]).filter_map(expression).collect(),
-            listeners: active["listeners"]
-                .as_object()
-                .into_iter()
-                .flat_map(|all| all.keys().cloned())
-                .collect(),
-            bytes_by_label: route_bytes(active, |_, label| Some(label.to_owned())),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
     }
@@ -85,10 +97,8 @@ impl ServedEntries {
     /// Returns the size of the listeners of each Gateway that has none in the active part, without the server names of other objects.
     /// `document` is the JSON of `part`.
     pub(super) fn new_gateways<'a>(&self, part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, usize> {
-        let new = part
-            .gateway_listeners
-            .iter()
-            .filter(|(_, names)| !names.iter().any(|name| self.listeners.contains(name)));
+        let is_served = |name: &String| self.bytes.contains_key(&EntryId::Listener(name.clone()));
+        let new = part.gateway_listeners.iter().filter(|(_, names)| !names.iter().any(is_served));
         let mut claimed = HashMap::<&str, usize>::new();
         for claim in &part.server_name_claims {
             *claimed.entry(&claim.listener).or_default() +=
@@ -104,12 +114,12 @@ impl ServedEntries {
 
     /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
     pub(super) fn has_match_of(&self, route: &Value) -> bool {
-        self.matches.contains(&match_of(route))
+        self.matches.contains_key(&match_of(route))
     }
 
     /// Returns the number of matches that one object has in the active part, and that its `routes` no longer have or no longer forward.
     pub(super) fn lost_matches(&self, routes: &[&Value]) -> usize {
-        let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(label));
+        let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(&label));
         let (all, forwarding) =
             active.fold((0, 0), |sums, own| (sums.0 + own.count, sums.1 + own.forwarding_count));
         let retained: Vec<_> = routes.iter().filter(|route| self.has_match_of(route)).collect();
@@ -119,7 +129,7 @@ impl ServedEntries {
 
     /// Returns the host patterns that the object with these `routes` has in the active part.
     pub(super) fn hosts_of(&self, routes: &[&Value]) -> HashSet<&str> {
-        let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(label));
+        let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(&label));
         active.flat_map(|own| own.hosts.iter().map(String::as_str)).collect()
     }
 
@@ -135,9 +145,9 @@ impl ServedEntries {
     ) -> HashMap<&'a Owner, (Growth, usize)> {
         let by_label =
             route_bytes(document, |index, label| Some((part.routes[index].owner.as_deref()?, label)));
-        let routes = by_label.into_iter().map(|((owner, label), bytes)| {
-            (owner, bytes, self.bytes_by_label.get(label).copied().unwrap_or(0))
-        });
+        let routes = by_label
+            .into_iter()
+            .map(|((owner, label), bytes)| (owner, bytes, self.bytes.get(&label).copied().unwrap_or(0)));
         let server_names = part.server_name_claims.iter().map(|claim| {
             let bytes = claimed_bytes(document, claim);
             (&*claim.owner, bytes, if self.server_names.contains(&claim.server_name) { bytes } else { 0 })
@@ -183,6 +193,35 @@ impl ServedEntries {
     }
 }
 
+/// Returns the listeners of each Gateway with all their server names, and the server names that each other object has added. `document`
+/// is the JSON of `part`.
+pub(super) fn listener_entries_by_owner<'a>(
+    part: &'a Part,
+    document: &Value,
+) -> HashMap<&'a Owner, Vec<EntryId>> {
+    let mut entries = HashMap::<&Owner, Vec<EntryId>>::new();
+    for (owner, names) in &part.gateway_listeners {
+        let sizes = names.iter().flat_map(|name| listener_bytes(name, &document["listeners"][name]));
+        entries.entry(owner).or_default().extend(sizes.map(|(id, _)| id));
+    }
+    for ServerNameClaim { listener, server_name, owner } in &part.server_name_claims {
+        let id = EntryId::ServerName { listener: listener.clone(), name: server_name.clone() };
+        entries.entry(owner).or_default().push(id);
+    }
+    entries
+}
+
+/// Divides the size of a listener among the listener itself and its server names.
+fn listener_bytes(name: &str, listener: &Value) -> Vec<(EntryId, usize)> {
+    let id =
+        |server_name: &String| EntryId::ServerName { listener: name.to_owned(), name: server_name.clone() };
+    let server_names = members(&listener["server_names"]);
+    let mut sizes: Vec<_> = server_names.map(|(name, entry)| (id(name), entry.to_string().len())).collect();
+    let own_bytes = listener.to_string().len() - sizes.iter().map(|(_, bytes)| bytes).sum::<usize>();
+    sizes.push((EntryId::Listener(name.to_owned()), own_bytes));
+    sizes
+}
+
 fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {
     document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len()
 }
@@ -200,11 +239,11 @@ pub(super) fn match_of(route: &Value) -> String {
 }
 
 /// Returns the name of a route without the hash. It contains the name of the route's object.
-fn label_of(route: &Value) -> Option<&str> {
-    Some(route["name"].as_str()?.rsplit_once('.')?.0)
+fn label_of(route: &Value) -> Option<EntryId> {
+    Some(EntryId::Routes(route["name"].as_str()?.rsplit_once('.')?.0.to_owned()))
 }
 
-pub(super) fn labels_of<'a>(routes: &[&'a Value]) -> HashSet<&'a str> {
+pub(super) fn labels_of(routes: &[&Value]) -> HashSet<EntryId> {
     routes.iter().filter_map(|route| label_of(route)).collect()
 }
 
@@ -212,11 +251,15 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
+fn members(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
 /// Adds up the sizes of a document's routes, with the policies and services that they use. `group_of` receives the index of a route
 /// and its label.
-fn route_bytes<'a, G: Clone + Eq + Hash>(
-    document: &'a Value,
-    group_of: impl Fn(usize, &'a str) -> Option<G>,
+fn route_bytes<G: Clone + Eq + Hash>(
+    document: &Value,
+    group_of: impl Fn(usize, EntryId) -> Option<G>,
 ) -> HashMap<G, usize> {
     let (mut sizes, mut counted) = (HashMap::<G, usize>::new(), HashSet::new());
     for (index, route) in items(&document["routes"]).enumerate() {

@@ -581,29 +581,35 @@ fn a_route_returns_after_a_brief_absence_when_the_memory_is_full() {
 
 #[test]
 fn waiting_objects_do_not_take_the_memory_of_routes_that_were_just_removed() {
-    let servers = servers_with_a_shop(|_| ());
-    servers.update(add_customers);
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "n99", "memory"));
-    let served_count = |state: &MockState| {
-        (0..100).filter(|number| serves(state, &format!("saas-n{number}.shop.test"))).count()
+    let add_ingresses = |state: &mut MockState, numbers: Range<usize>| {
+        numbers.for_each(|number| add_ingress(state, &format!("saas/n{number}"), 25, false));
     };
-    let (before, first_part) = servers.update(|state| (served_count(state), state.parts.len()));
-    for (class, marker) in [("mistyped", "shop/first"), ("mistyped", "shop/second"), ("gogate", "shop/third")]
-    {
-        servers.update(|state| {
-            (0..15).for_each(|number| {
-                ingress(state, &format!("n{number}"))["spec"]["ingressClassName"] = json!(class);
-            });
-            add_ingress(state, marker, 1, false);
-            state.watch_generation += 1;
-        });
-        servers.wait_until(|state| serves(state, &format!("{}.shop.test", marker.replace('/', "-"))));
-    }
+    let servers = servers_with_a_shop(|state| add_ingresses(state, 0..40));
     servers.update(|state| {
-        assert!(before > 15 && serves(state, "saas-n14.shop.test"), "{before}");
-        let waiting = format!("saas-n{}.shop.test", before + 5);
-        assert!(state.parts[first_part..].iter().all(|part| !part.to_string().contains(&waiting)));
+        // The reserve is a quarter of this limit, and it is just free.
+        state.reported_bytes_max = Some(state.active_bytes() * 4 / 3);
+        add_ingresses(state, 40..60);
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "n59", "memory"));
+    let set_class = |state: &mut MockState, class: &str| {
+        for number in 0..15 {
+            ingress(state, &format!("n{number}"))["spec"]["ingressClassName"] = json!(class);
+        }
+        state.watch_generation += 1;
+    };
+    let refusals =
+        |state: &MockState| state.log.iter().filter(|line| line.contains("memory is full")).count();
+    let earlier_refusals = servers.update(|state| {
+        set_class(state, "mistyped");
+        refusals(state)
+    });
+    // The removal makes the controller try the waiting objects again.
+    servers.wait_until(|state| !serves(state, "saas-n14.shop.test") && refusals(state) > earlier_refusals);
+    servers.update(|state| set_class(state, "gogate"));
+    servers.wait_until(|state| serves(state, "saas-n14.shop.test"));
+    servers.update(|state| {
+        assert!(state.parts.iter().all(|part| !part.to_string().contains("saas-n42.shop.test")));
     });
 }
 
@@ -638,4 +644,121 @@ fn a_renamed_rule_stays_served_when_the_memory_is_full() {
     });
     let _controller = servers.start_controller();
     servers.wait_until(|state| state.parts.last().unwrap().to_string().contains("saas.api.main"));
+}
+
+fn remove(state: &mut MockState, kind: &str, name: &str) -> Value {
+    let objects = state.objects.get_mut(kind).unwrap();
+    objects.remove(objects.iter().position(|object| object["metadata"]["name"] == name).unwrap())
+}
+
+fn part_contains(state: &MockState, text: &str) -> bool {
+    state.parts.last().unwrap().to_string().contains(text)
+}
+
+#[test]
+fn gateways_and_server_names_return_after_a_brief_absence_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        add(state, "secrets", "saas/tls", json!({ "stringData": key_pair() }));
+        let tls = json!({ "certificateRefs": [{ "name": "tls" }] });
+        let listeners = json!([{ "name": "https", "protocol": "HTTPS", "port": 443, "tls": tls }]);
+        let spec = json!({ "gatewayClassName": "gogate", "listeners": listeners });
+        add(state, "gateways", "saas/secure", json!({ "spec": spec }));
+        let rules = json!([{ "backendRefs": [{ "name": "web", "port": 80 }] }]);
+        for (kind, parent, host) in [("httproutes", "secure", "api.test"), ("tlsroutes", "edge", "db.test")] {
+            let spec = json!({ "parentRefs": [{ "name": parent }], "hostnames": [host], "rules": rules });
+            add(state, kind, "saas/route", json!({ "spec": spec }));
+        }
+    });
+    servers.update(|state| add_ingress(state, "saas/waiting", 1, false));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "waiting", "memory"));
+    for (kind, name, host) in [("secrets", "tls", "api.test"), ("tlsroutes", "route", "db.test")] {
+        let object = servers.update(|state| {
+            assert!(part_contains(state, host));
+            state.watch_generation += 1;
+            remove(state, kind, name)
+        });
+        servers.wait_until(|state| !part_contains(state, host));
+        servers.update(|state| {
+            state.objects.get_mut(kind).unwrap().push(object);
+            state.watch_generation += 1;
+        });
+        servers.wait_until(|state| part_contains(state, host));
+    }
+    servers.update(|state| assert!(!serves(state, "saas-waiting.shop.test")));
+}
+
+#[test]
+fn a_large_ingress_can_be_deleted_and_created_under_another_name_when_the_memory_is_full() {
+    let servers = full_servers(|state| {
+        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
+        add_ingress(state, "saas/large", 500, false);
+    });
+    servers.update(|state| add_ingress(state, "saas/waiting", 1, false));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "waiting", "memory"));
+    let (old, bytes) = servers.update(|state| {
+        state.watch_generation += 1;
+        (remove(state, "ingresses", "large"), state.active_bytes())
+    });
+    servers.wait_until(|state| !serves(state, "saas-large.shop.test"));
+    servers.update(|state| {
+        assert!(bytes - state.active_bytes() > 64 << 10, "the Ingress must exceed the overdraft");
+        add(state, "ingresses", "saas/renamed", json!({ "spec": old["spec"] }));
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| route_for(state, "saas-large.shop.test", "/499").is_some());
+}
+
+/// Renews a Secret with a certificate whose chain has `length` certificates.
+fn renew_with_chain(state: &mut MockState, name: &str, length: usize) {
+    let mut pair = key_pair();
+    pair["tls.crt"] = json!(pair["tls.crt"].as_str().unwrap().repeat(length));
+    let secrets = state.objects.get_mut("secrets").unwrap();
+    secrets.iter_mut().find(|secret| secret["metadata"]["name"] == name).unwrap()["stringData"] = pair;
+    state.watch_generation += 1;
+}
+
+#[test]
+fn only_the_larger_renewals_of_a_namespace_with_many_certificates_wait_when_the_memory_is_full() {
+    let servers = full_servers_with_many_certificates();
+    let hosts = ["saas-t0.shop.test", "saas-t1.shop.test", "shop-web.shop.test"];
+    let old = servers.update(|state| hosts.map(|host| certificate_of(state, host)));
+    let is_renewed = |state: &MockState, index: usize| certificate_of(state, hosts[index]) != old[index];
+    servers.update(|state| add_ingress(state, "saas/waiting", 1, false));
+    let controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "waiting", "memory"));
+    servers.update(|state| {
+        for (name, length) in [("t0", 5), ("t1", 1), ("web", 5)] {
+            renew_with_chain(state, name, length);
+        }
+    });
+    servers.wait_until(|state| {
+        has_event(state, "t0", "the previous certificate is served")
+            && is_renewed(state, 1)
+            && is_renewed(state, 2)
+    });
+    drop(controller);
+    servers.update(|state| ingress(state, "n0")["spec"]["rules"][0]["host"] = json!("restarted.test"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| serves(state, "restarted.test"));
+    servers.update(|state| {
+        assert!(!is_renewed(state, 0));
+        state.reported_bytes_max = None;
+    });
+    servers.wait_until(|state| is_renewed(state, 0));
+}
+
+#[test]
+fn larger_renewals_may_use_half_of_the_reserve() {
+    let servers = full_servers_with_many_certificates();
+    let old = servers.update(|state| {
+        // The reserve is a quarter of this limit, and it is just free.
+        state.reported_bytes_max = Some(state.active_bytes() * 4 / 3);
+        (0..55).for_each(|number| renew_with_chain(state, &format!("t{number}"), 30));
+        certificate_of(state, "saas-t0.shop.test")
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "t54", "the previous certificate is served"));
+    servers.update(|state| assert_ne!(certificate_of(state, "saas-t0.shop.test"), old));
 }
