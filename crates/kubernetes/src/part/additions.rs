@@ -123,8 +123,8 @@ impl<'a> Comparison<'a, '_> {
             let entries = listener_entries.remove(owner).unwrap_or_default();
             let held_bytes =
                 self.recent.held_bytes_of_routes(&routes, self.served) + self.recent.held_bytes_of(&entries);
+            namespace.has_returning_routes |= held_bytes > 0 && added_bytes > 0;
             if (1..=held_bytes).contains(&added_bytes) {
-                namespace.has_returning_routes = true;
                 continue;
             }
             let added_bytes = added_bytes.saturating_sub(held_bytes);
@@ -161,7 +161,8 @@ impl<'a> Comparison<'a, '_> {
     }
 
     /// Returns those of an object's routes that are new and can wait. If the object has lost matches, its new routes may receive their
-    /// requests. The routes for its present hosts are then exempt, and so is one other route for each lost match that remains.
+    /// requests. The routes for its present hosts are then exempt, and so is one other route for each lost match that remains,
+    /// including the matches that the object has lost recently.
     fn further_routes(&self, mut indexes: Vec<usize>, routes: &[&Value]) -> Vec<usize> {
         let (lost, hosts) = (self.served.lost_matches(routes), self.served.hosts_of(routes));
         let is_replacement = |index: &mut usize| {
@@ -175,7 +176,8 @@ impl<'a> Comparison<'a, '_> {
                 && self.postponed.accepts(&self.part.routes[*index])
         });
         let replacements = indexes.extract_if(.., is_replacement).count();
-        indexes.split_off(lost.saturating_sub(replacements).min(indexes.len()))
+        let exempt = lost.saturating_sub(replacements) + self.recent.missing_route_count(routes, self.served);
+        indexes.split_off(exempt.min(indexes.len()))
     }
 }
 

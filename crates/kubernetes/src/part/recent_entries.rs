@@ -19,10 +19,17 @@ pub(crate) const HOLD_TIME: Duration = Duration::from_secs(600);
 /// The remembered matches and names are dropped beyond this number, which exceeds the number of entries that fit into a part.
 const REMEMBERED_MAX: usize = 100_000;
 
+/// The largest recent size of an entry.
+struct LargestSize {
+    bytes: usize,
+    routes: usize,
+    /// When the active part last had this size.
+    seen_at: Instant,
+}
+
 #[derive(Default)]
 pub(crate) struct RecentEntries {
-    /// The largest recent size of each entry, and when the active part last had that size.
-    largest: HashMap<EntryId, (usize, Instant)>,
+    largest: HashMap<EntryId, LargestSize>,
     /// The number of bytes by which each active entry is smaller than its largest recent size.
     held_bytes: HashMap<EntryId, usize>,
     /// The routes that last had each match. Matches are remembered beyond the hold time, so that their routes can still return within the
@@ -43,18 +50,20 @@ impl RecentEntries {
             // A route that has moved to another object has taken its memory with it.
             if let Some(previous) = self.matches.insert(route_match.clone(), routes.clone())
                 && previous != *routes
-                && let Some((largest, _)) = self.largest.get_mut(&previous)
+                && let Some(largest) = self.largest.get_mut(&previous)
             {
-                *largest = largest.saturating_sub(*bytes);
+                largest.bytes = largest.bytes.saturating_sub(*bytes);
+                largest.routes = largest.routes.saturating_sub(1);
             }
         }
         self.entries.extend(served.bytes.keys().cloned());
         let active_bytes = |id: &EntryId| served.bytes.get(id).copied().unwrap_or_default();
-        self.largest.retain(|id, (bytes, seen_at)| *bytes > active_bytes(id) && now < *seen_at + HOLD_TIME);
-        let held = self.largest.iter().map(|(id, (bytes, _))| (id.clone(), bytes - active_bytes(id)));
+        self.largest.retain(|id, size| size.bytes > active_bytes(id) && now < size.seen_at + HOLD_TIME);
+        let held = self.largest.iter().map(|(id, size)| (id.clone(), size.bytes - active_bytes(id)));
         self.held_bytes = held.collect();
         for (id, bytes) in &served.bytes {
-            self.largest.entry(id.clone()).or_insert((*bytes, now));
+            let size = LargestSize { bytes: *bytes, routes: served.route_count(id), seen_at: now };
+            self.largest.entry(id.clone()).or_insert(size);
         }
     }
 
@@ -81,6 +90,16 @@ impl RecentEntries {
         let renamed_bytes: usize =
             routes.iter().filter(is_renamed).map(|route| route.to_string().len()).sum();
         self.held_bytes_of(&own) + renamed_bytes
+    }
+
+    /// Returns the number of routes that an object has lost recently, and whose matches are not among its `routes`. The routes of a
+    /// renamed Gateway, for example, return with other listeners.
+    pub(super) fn missing_route_count(&self, routes: &[&Value], served: &ServedEntries) -> usize {
+        let lost_of =
+            |id: &EntryId| Some(self.largest.get(id)?.routes.saturating_sub(served.route_count(id)));
+        let lost: usize = labels_of(routes).iter().filter_map(lost_of).sum();
+        let returning = routes.iter().filter(|route| self.has_match_of(route) && !served.has_match_of(route));
+        lost - returning.take(lost).count()
     }
 
     pub(super) fn held_bytes_of<'a>(&self, ids: impl IntoIterator<Item = &'a EntryId>) -> usize {

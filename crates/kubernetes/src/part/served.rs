@@ -117,6 +117,10 @@ impl ServedEntries {
         self.matches.contains_key(&match_of(route))
     }
 
+    pub(super) fn route_count(&self, id: &EntryId) -> usize {
+        self.routes_by_label.get(id).map_or(0, |routes| routes.count)
+    }
+
     /// Returns the number of matches that one object has in the active part, and that its `routes` no longer have or no longer forward.
     pub(super) fn lost_matches(&self, routes: &[&Value]) -> usize {
         let active = labels_of(routes).into_iter().filter_map(|label| self.routes_by_label.get(&label));

@@ -762,3 +762,35 @@ fn larger_renewals_may_use_half_of_the_reserve() {
     servers.wait_until(|state| has_event(state, "t54", "the previous certificate is served"));
     servers.update(|state| assert_ne!(certificate_of(state, "saas-t0.shop.test"), old));
 }
+
+#[test]
+fn routes_follow_their_renamed_gateway_when_the_memory_is_full() {
+    let route = |parent: &str, paths: usize| {
+        let matches =
+            Vec::from_iter((0..paths).map(|number| json!({ "path": { "value": format!("/{number}") } })));
+        let rule = json!({ "matches": matches, "backendRefs": [{ "name": "web", "port": 80 }] });
+        json!({ "parentRefs": [{ "name": parent }], "hostnames": ["api.test"], "rules": [rule] })
+    };
+    let servers = full_servers(|state| {
+        let spec = state.objects["gateways"][0]["spec"].clone();
+        add(state, "gateways", "saas/a-longer-name", json!({ "spec": spec }));
+        add(state, "httproutes", "saas/api", json!({ "spec": route("edge", 20) }));
+    });
+    servers.update(|state| add_ingress(state, "saas/waiting", 1, false));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "waiting", "memory"));
+    servers.update(|state| {
+        remove(state, "gateways", "edge");
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| !serves(state, "api.test"));
+    servers.update(|state| {
+        state.objects.get_mut("httproutes").unwrap()[0]["spec"] = route("a-longer-name", 25);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| serves(state, "api.test"));
+    servers.update(|state| {
+        let served = (0..25).filter(|number| route_for(state, "api.test", &format!("/{number}")).is_some());
+        assert_eq!(served.count(), 20);
+    });
+}
