@@ -56,6 +56,8 @@ pub struct Requirements {
     pub faults_min: usize,
     /// Whether every fault that was not skipped must have taken effect.
     pub all_must_take_effect: bool,
+    /// Whether each node keeps its own disk throughout the run, and so must remember its term.
+    pub keeps_disks: bool,
 }
 
 /// A violation of a guarantee, with its evidence.
@@ -167,6 +169,9 @@ fn check_with_rules(
         }
     }
     leadership::check_one_leader_per_term(&operations, &mut judgement);
+    if requirements.keeps_disks {
+        leadership::check_terms_never_decrease(&operations, &mut judgement);
+    }
     leadership::check_clocks(events, &operations, &mut judgement);
     rules(&operations, &mut judgement);
     judgement.count_operations(&operations);

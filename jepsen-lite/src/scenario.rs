@@ -232,7 +232,14 @@ impl Settings {
             faults,
             faults_min,
             all_must_take_effect,
+            keeps_disks: self.keeps_disks(),
         }
+    }
+
+    /// Returns false if the run restores or copies a disk, or replaces a node with a new node of the same name.
+    fn keeps_disks(&self) -> bool {
+        self.faults.work != WorkloadKind::Membership
+            && !self.faults.nemeses.iter().any(|nemesis| nemesis.uses_an_old_disk())
     }
 
     fn node_names(&self) -> Vec<String> {

@@ -1,5 +1,5 @@
-//! Checks that each term has at most one leader, and that neither a rejoining follower nor a clock jump
-//! causes an election. Also measures failover times.
+//! Checks that each term has at most one leader, that no node's term decreases, and that neither a rejoining
+//! follower nor a clock jump causes an election. Also measures failover times.
 
 use std::collections::BTreeMap;
 
@@ -83,6 +83,28 @@ pub(super) fn check_one_leader_per_term(operations: &[Operation], judgement: &mu
         if first != id {
             let text = format!("node {first} leads in term {term}, and so does node {id}");
             judgement.add_violation("a term has two leaders", text, vec![by, operation]);
+        }
+    }
+}
+
+/// Checks that no node reports a lower term than it has reported before, also after a restart. A node that
+/// forgets its term can vote twice in that term, which rarely has an effect that clients could observe.
+///
+/// A reported term is durable, because openraft waits for a vote to be saved before it publishes its metrics.
+pub(super) fn check_terms_never_decrease(operations: &[Operation], judgement: &mut CheckResult) {
+    let mut highest_terms: BTreeMap<&str, (u64, &Operation)> = BTreeMap::new();
+    for operation in operations {
+        // A starting node reports term 0 until Raft has loaded its vote.
+        let Some((_, term @ 1..)) = reported_leader(operation) else { continue };
+        let (highest, earlier) = *highest_terms.entry(&operation.node).or_insert((term, operation));
+        let has_decreased = term < highest && end_time_us(earlier) < operation.invoked_us;
+        if has_decreased {
+            let text = format!("{} reported term {highest}, and later term {term}", operation.node);
+            judgement.add_violation("a node's term decreased", text, vec![earlier, operation]);
+        }
+        // Continuing from the lower term reports each decrease only once.
+        if has_decreased || term > highest {
+            highest_terms.insert(&operation.node, (term, operation));
         }
     }
 }

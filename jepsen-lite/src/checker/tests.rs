@@ -91,6 +91,7 @@ fn requirements() -> Requirements {
         faults: vec![FaultKind::Kill],
         all_must_take_effect: false,
         faults_min: 0,
+        keeps_disks: true,
     }
 }
 
@@ -454,6 +455,43 @@ fn new_term_after_a_follower_rejoins_is_a_violation() {
     assert_violates(&check_partition_and_rejoin(Some(("n3", 5)), ("n3", 5)), rule);
     assert_violates(&check_partition_and_rejoin(Some(("n1", 5)), ("n1", 5)), rule);
     assert_violates(&check_partition_and_rejoin(Some(("n1", 4)), ("n2", 5)), rule);
+}
+
+/// Returns a history in which n1 reports term 4, restarts, and then reports `terms`.
+fn history_with_terms_after_a_restart(terms: &[u64]) -> History {
+    let mut history = History::default();
+    history.record_leader_status("n1", None, 4);
+    history.record_fault(FaultKind::Kill, "n1");
+    history.record_fault(FaultKind::Start, "n1");
+    for term in terms {
+        history.record_leader_status("n1", None, *term);
+    }
+    history
+}
+
+#[test]
+fn lower_term_after_a_restart_is_a_violation() {
+    let check_terms = |terms| history_with_terms_after_a_restart(terms).check_with_final_instances(&[]);
+    assert_valid(&check_terms(&[0, 4, 5]));
+    assert_violates(&check_terms(&[0, 1, 1, 2]), "a node's term decreased");
+}
+
+#[test]
+fn lower_term_is_valid_if_disks_are_restored() {
+    let mut history = history_with_terms_after_a_restart(&[1]);
+    history.record_final_read("n1", &[]);
+    history.record_final_read("n2", &[]);
+    assert_valid(&check(&history.events, &Requirements { keeps_disks: false, ..requirements() }));
+}
+
+#[test]
+fn lower_term_in_a_concurrent_response_is_valid() {
+    let mut history = History::default();
+    let slow_request = history.begin_operation("probe", "n1", Call::Status);
+    history.record_leader_status("n1", None, 4);
+    let seen = Observation::Leader { leader: None, id: None, term: 5, applied: 1 };
+    history.end_operation(slow_request, ok_with(seen));
+    assert_valid(&history.check_with_final_instances(&[]));
 }
 
 #[test]

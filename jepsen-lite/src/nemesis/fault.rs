@@ -159,6 +159,11 @@ impl Nemesis {
         matches!(self, Self::MajorityPutBack | Self::FirstPutBack)
     }
 
+    /// Returns whether the fault starts a node from an earlier copy of a disk.
+    pub fn uses_an_old_disk(self) -> bool {
+        self.forks_history() || matches!(self, Self::DiskPutBack | Self::Clone | Self::ClonePartitioned)
+    }
+
     /// Returns the minimum cluster size for this fault.
     pub fn nodes_min(self) -> u8 {
         match self {

@@ -43,9 +43,12 @@ pub(super) fn run(mut testbed: Testbed, clients: usize, seed: u64, rounds: usize
     if !workload.stop() {
         return Err(io::Error::other("a workload client panicked"));
     }
-    if is_healthy {
+    // Waiting for a leader records every term that the nodes report. A node that has forgotten its term reports a
+    // lower one only until it has caught up, so the second wait must come before the wait for serving.
+    if is_healthy && testbed.await_agreed_leader().is_some() {
         nemesis::kill(&mut testbed.processes, &testbed.recorder, &all, "all at once, at the end")?;
         nemesis::start(&mut testbed.processes, &testbed.recorder, &all)?;
+        testbed.await_agreed_leader();
         testbed.await_serving(&all);
     }
     testbed.finish()
