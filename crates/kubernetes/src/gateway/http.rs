@@ -87,8 +87,9 @@ pub(super) fn deny_oversized<'a>(
 ) {
     let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
     let Some(conditions) = covering_match(protected) else { return };
+    let label = format!("{}/oversized", route.id.name);
     for host in port.route_hosts(listener, &route.spec.hostnames) {
-        let name = entry_name("oversized", &(&route.id, &port.listener_name, host));
+        let name = entry_name(&label, &(&route.id, &port.listener_name, host));
         adjustments.denials.push(denial(port, host, name, conditions.clone(), PathRank::Exact));
     }
 }

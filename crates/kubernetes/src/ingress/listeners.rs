@@ -5,7 +5,7 @@ use gogate_config::spec::{
 };
 
 use super::model::{Ingress, Reason};
-use crate::part::{PartBuilder, values::fixed_response};
+use crate::part::{PartBuilder, remove_needless_server_names, values::fixed_response};
 
 pub(super) const HTTP: &str = "k8s.ingress-http";
 pub(super) const HTTPS: &str = "k8s.ingress-https";
@@ -54,7 +54,8 @@ impl Listeners {
                 ..fixed_response(404)
             });
         }
-        for (name, listener) in self.0 {
+        for (name, mut listener) in self.0 {
+            remove_needless_server_names(&mut listener);
             builder.add_listener(name, listener);
         }
     }

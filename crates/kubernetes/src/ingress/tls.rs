@@ -14,7 +14,7 @@ use super::{
     paths::Path,
 };
 use crate::{
-    part::{DEFERRED_SECRET, KeyPair, PartBuilder},
+    part::{DEFERRED_SECRET, FULL_MEMORY, KeyPair, PartBuilder},
     resources::{Kind, ObjectId, QualifiedName},
 };
 
@@ -181,6 +181,9 @@ fn add_certificate(
     host: &str,
     is_listed: bool,
 ) -> Result<KeyPair<String>, (Reason, String)> {
+    if builder.rejections.is_postponed_server_name(host) {
+        return Err((Reason::Differs, FULL_MEMORY.to_owned()));
+    }
     let id = ObjectId { kind: Kind::Secret, name };
     let secret = match builder.contents(&id) {
         Ok(secret) => secret,

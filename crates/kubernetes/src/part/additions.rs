@@ -5,7 +5,7 @@
 //! objects that have grown are left out.
 //!
 //! A certificate is admitted if it takes the place of another one, or if its Secret was deleted and created again. If it is much larger
-//! than its predecessor, the difference must fit into the budget.
+//! than its predecessor, the difference must fit into the budget. So must the server names of the hosts that begin to share a certificate.
 
 use std::{
     cmp::Reverse,
@@ -16,7 +16,10 @@ use serde_json::Value;
 
 use super::{
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
-    memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_key_pair, memory_of_secret},
+    memory_budget::{
+        MEMORY_PER_CERTIFIED_NAME, MemoryBudget, memory_of_entries, memory_of_larger_key_pair,
+        memory_of_secret,
+    },
     names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
@@ -24,6 +27,7 @@ use super::{
     recent_entries::RecentEntries,
     rejections::Rejections,
     served::{Growth, ServedEntries, listener_entries_by_owner},
+    server_names::new_server_names,
 };
 use crate::resources::object::Owner;
 
@@ -44,6 +48,8 @@ enum Addition<'a> {
     Certificate(&'a str),
     /// The stored secret with a certificate that is much larger than the one that it replaces.
     LargerCertificate(&'a str),
+    /// The server name that selects a certificate for this host of a served Ingress.
+    ServerName(&'a str),
 }
 
 /// The memory that each addition needs.
@@ -76,8 +82,6 @@ struct UrgentGrowth<'a> {
 struct NamespaceGrowth<'a> {
     size: Size,
     urgent: Vec<UrgentGrowth<'a>>,
-    /// Whether routes return into the memory that was held for them.
-    has_returning_routes: bool,
 }
 
 impl NamespaceGrowth<'_> {
@@ -108,12 +112,15 @@ impl<'a> Comparison<'a, '_> {
         sizes.extend(new_gateways.map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
         let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
         let mut listener_entries = listener_entries_by_owner(self.part, self.document);
+        let mut server_names = new_server_names(self.part, self.document, self.served, self.recent);
         let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
         for (index, route) in self.part.routes.iter().enumerate() {
             route.owner.iter().for_each(|owner| routes_by_owner.entry(owner).or_default().push(index));
         }
         let (mut additions, mut namespaces) = (Additions::new(), BTreeMap::<_, NamespaceGrowth<'_>>::new());
         for (owner, size) in sizes {
+            let names = server_names.remove(owner).unwrap_or_default();
+            let size = size + Size::of_bytes(names.caused_bytes);
             let namespace = namespaces.entry(&*owner.id.name.namespace).or_default();
             namespace.size = namespace.size + size;
             let indexes = routes_by_owner.remove(owner).unwrap_or_default();
@@ -123,8 +130,12 @@ impl<'a> Comparison<'a, '_> {
             let entries = listener_entries.remove(owner).unwrap_or_default();
             let held_bytes =
                 self.recent.held_bytes_of_routes(&routes, self.served) + self.recent.held_bytes_of(&entries);
-            namespace.has_returning_routes |= held_bytes > 0 && added_bytes > 0;
+            let added_bytes = added_bytes + names.urgent_bytes;
+            let of_names = names.postponable.iter();
+            let name_additions =
+                of_names.map(|&(host, memory)| ((owner, Addition::ServerName(host)), memory));
             if (1..=held_bytes).contains(&added_bytes) {
+                additions.extend(name_additions);
                 continue;
             }
             let added_bytes = added_bytes.saturating_sub(held_bytes);
@@ -139,9 +150,17 @@ impl<'a> Comparison<'a, '_> {
             let further = self.further_routes(indexes, &routes);
             if !further.is_empty() {
                 // If these routes are postponed, the next translation shows which growth remains.
-                let bytes = if is_new { size } else { Size::of_bytes(added_bytes) };
-                additions.insert((owner, Addition::Routes(further)), memory_of_entries(bytes));
-            } else if added_bytes > 0 {
+                let memory = if is_new {
+                    memory_of_entries(size)
+                } else {
+                    let of_names: usize = name_additions.map(|(_, memory)| memory).sum();
+                    memory_of_entries(Size::of_bytes(added_bytes)) + of_names
+                };
+                additions.insert((owner, Addition::Routes(further)), memory);
+                continue;
+            }
+            additions.extend(name_additions);
+            if added_bytes > 0 {
                 namespace.urgent.push(UrgentGrowth { owner, is_new, bytes: added_bytes });
             }
         }
@@ -193,6 +212,7 @@ impl Rejections {
     pub(crate) fn memory_of_change(&self, part: &Part, changed: Size) -> usize {
         let held = if changed.bytes > 0 { self.held_memory() } else { 0 };
         held + memory_of_entries(changed)
+            + self.active.added_certified_hosts(part) * MEMORY_PER_CERTIFIED_NAME
             + self.new_secrets(part).map(|(name, _)| memory_of_secret(part, name)).sum::<usize>()
             + self.renewals(part).map(|renewal| renewal.added_memory(part)).sum::<usize>()
     }
@@ -219,6 +239,7 @@ impl Rejections {
             postponed: &self.postponed_routes,
         }
         .growth();
+        let occupied = overdrafts.measure_namespaces(part, &document, served, &self.active.recent_entries);
         budget.hold(self.held_memory());
         self.add_secrets(part, &mut additions, &mut budget);
         let is_small = |name: &str| namespaces.get(name).is_none_or(NamespaceGrowth::is_small);
@@ -252,11 +273,11 @@ impl Rejections {
             return Some(budget);
         }
         overdrafts.settle(|name| {
-            namespaces.get(name).is_none_or(|own| own.has_returning_routes)
-                || covered.contains(name) && !overdrawn.contains(name)
+            !namespaces.contains_key(name) || covered.contains(name) && !overdrawn.contains(name)
         });
         for (name, namespace) in namespaces.into_iter().filter(|(name, _)| overdrawn.contains(name)) {
-            let excess = overdrafts.excess_bytes(name, namespace.size.bytes, namespace.urgent_bytes());
+            let occupied_bytes = occupied.get(name).copied().unwrap_or_default();
+            let excess = overdrafts.excess_bytes(name, occupied_bytes, namespace.urgent_bytes());
             has_progress |= self.reject_urgent_growth(namespace.urgent, excess);
         }
         has_progress.then_some(budget)
@@ -320,6 +341,7 @@ impl Rejections {
                 true
             }
             Addition::Certificate(name) | Addition::LargerCertificate(name) => self.postpone_secret(name),
+            Addition::ServerName(host) => self.postpone_server_name(host),
         }
     }
 

@@ -409,7 +409,7 @@ fn resent_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Owne
 }
 
 /// Returns the oldest object that has a route or an entry for each pair of listener and host.
-fn server_name_owners(part: &Part) -> Vec<(&Owner, &str, &str)> {
+pub(super) fn server_name_owners(part: &Part) -> Vec<(&Owner, &str, &str)> {
     let mut names: Vec<_> =
         part.server_name_claims.iter().map(|own| (&*own.owner, &*own.listener, &*own.server_name)).collect();
     for OwnedRoute { spec, owner } in part.routes.iter().map(|route| &**route) {

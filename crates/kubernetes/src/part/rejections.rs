@@ -32,6 +32,8 @@ pub struct Rejections {
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
     /// The new routes for which the nodes lack the memory.
     pub(crate) postponed_routes: PostponedRoutes,
+    /// The Ingress hosts that use the default certificate, because the nodes lack the memory for their server names.
+    postponed_server_names: HashSet<String>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
@@ -157,6 +159,16 @@ impl Rejections {
         self.revision = new_revision();
         self.oversized_namespaces.insert(owner.id.name.namespace.clone());
         self.oversized.insert(owner.revision)
+    }
+
+    /// Returns `false` if the server name was already postponed.
+    pub(super) fn postpone_server_name(&mut self, host: &str) -> bool {
+        self.revision = new_revision();
+        self.postponed_server_names.insert(host.to_owned())
+    }
+
+    pub(crate) fn is_postponed_server_name(&self, host: &str) -> bool {
+        self.postponed_server_names.contains(host)
     }
 
     pub(crate) fn has_oversized_objects(&self) -> bool {

@@ -243,7 +243,7 @@ pub(super) fn match_of(route: &Value) -> String {
 }
 
 /// Returns the name of a route without the hash. It contains the name of the route's object.
-fn label_of(route: &Value) -> Option<EntryId> {
+pub(super) fn label_of(route: &Value) -> Option<EntryId> {
     Some(EntryId::Routes(route["name"].as_str()?.rsplit_once('.')?.0.to_owned()))
 }
 

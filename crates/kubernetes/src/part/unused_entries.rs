@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use gogate_config::spec::{ListenerSpec, ServerNameSpec};
 use serde_json::Value;
 
 use super::output::{OwnedRoute, Part};
@@ -53,6 +54,17 @@ fn texts_in(value: &Value) -> Vec<&str> {
     texts
 }
 
+/// Removes the empty entries of an Ingress listener that are below no wildcard with settings. Such entries have no effect.
+pub(crate) fn remove_needless_server_names(listener: &mut ListenerSpec) {
+    let empty = ServerNameSpec::default();
+    let with_settings = listener.server_names.iter().filter(|(_, entry)| **entry != empty);
+    let suffixes: HashSet<String> =
+        with_settings.filter_map(|(host, _)| host.strip_prefix('*')).map(str::to_owned).collect();
+    listener.server_names.retain(|host, entry| {
+        *entry != empty || host.match_indices('.').any(|(dot, _)| suffixes.contains(&host[dot..]))
+    });
+}
+
 /// Removes the routes for which `is_removed` is true.
 pub(super) fn remove_routes(part: &mut Part, is_removed: impl Fn(&OwnedRoute) -> bool) {
     let json = part.complete_document().to_json();
@@ -67,9 +79,12 @@ pub(super) fn remove_routes(part: &mut Part, is_removed: impl Fn(&OwnedRoute) ->
             continue;
         }
         for name in &route.spec.listeners {
-            let listener = document.listeners.get_mut(name);
-            if listener.and_then(|listener| listener.server_names.shift_remove(route.host())).is_some() {
+            let Some(listener) = document.listeners.get_mut(name) else { continue };
+            if listener.server_names.shift_remove(route.host()).is_some() {
                 references.release(&json["listeners"][name]["server_names"][route.host()]);
+                if route.host().starts_with('*') {
+                    remove_needless_server_names(listener);
+                }
             }
         }
     }

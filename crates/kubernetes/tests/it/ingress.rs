@@ -138,9 +138,19 @@ fn a_certificate_does_not_capture_the_host_of_another_namespace() {
     cluster.tls_ingress("rival/wildcard", "Prefix *.test/ old", &[]);
     cluster.tls_ingress("shop/a", "Prefix shop.test/ old", &[]);
     cluster.tls_ingress("rival/a", "Prefix shop.test/x old", &[]);
-    assert_eq!(cluster.server_name("shop.test"), json!({}));
+    assert!(cluster.server_name("shop.test").is_null() && cluster.server_name("*.test").is_null());
     cluster.tls_secret("shop/tls");
     assert!(is_named_after(&cluster.server_name("shop.test")["certificates"][0], "shop/tls"));
+}
+
+#[test]
+fn the_client_authentication_of_a_wildcard_does_not_apply_to_a_host_with_its_own_ingress() {
+    let mut cluster = cluster();
+    cluster.tls_secret("rival/ca");
+    cluster.ingress("shop/a", "Prefix shop.test/ old", &[]);
+    cluster.ingress("rival/wildcard", "Prefix *.test/ old", &[("auth-tls-secret", "ca")]);
+    assert_eq!(cluster.server_name("*.test")["client_auth"], "required");
+    assert_eq!(cluster.server_name("shop.test"), json!({}));
 }
 
 #[test]

@@ -58,12 +58,12 @@ fn renew_shop_certificate(state: &mut MockState) {
     state.objects.get_mut("secrets").unwrap()[0]["stringData"] = key_pair();
 }
 
-fn certificate_of(state: &MockState, host: &str) -> Value {
+pub fn certificate_of(state: &MockState, host: &str) -> Value {
     state.parts.last().unwrap()["listeners"]["k8s.ingress-https"]["server_names"][host]["certificates"][0]
         .clone()
 }
 
-fn serves(state: &MockState, host: &str) -> bool {
+pub fn serves(state: &MockState, host: &str) -> bool {
     state.parts.last().unwrap()["routes"]
         .as_array()
         .unwrap()
@@ -71,7 +71,7 @@ fn serves(state: &MockState, host: &str) -> bool {
         .any(|route| route["match"]["host"] == host)
 }
 
-fn has_event(state: &MockState, name: &str, text: &str) -> bool {
+pub fn has_event(state: &MockState, name: &str, text: &str) -> bool {
     state.events.iter().any(|event| event.starts_with(&format!("\"{name}\"")) && event.contains(text))
 }
 
@@ -184,7 +184,7 @@ fn a_renewal_that_does_not_fit_after_the_memory_limit_is_lowered_holds_up_no_edi
 }
 
 /// Returns servers on which the large namespace `saas` has the Ingresses `n0` to `n19`, and no memory is left for any namespace.
-fn full_servers(prepare: impl FnOnce(&mut MockState)) -> MockServers {
+pub fn full_servers(prepare: impl FnOnce(&mut MockState)) -> MockServers {
     let servers = servers_with_a_shop(|state| {
         (0..20).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 20, false));
         prepare(state);
@@ -193,7 +193,7 @@ fn full_servers(prepare: impl FnOnce(&mut MockState)) -> MockServers {
     servers
 }
 
-fn ingress<'a>(state: &'a mut MockState, name: &str) -> &'a mut Value {
+pub fn ingress<'a>(state: &'a mut MockState, name: &str) -> &'a mut Value {
     let ingresses = state.objects.get_mut("ingresses").unwrap();
     ingresses.iter_mut().find(|own| own["metadata"]["name"] == name).unwrap()
 }
@@ -280,7 +280,7 @@ fn the_default_backend_of_another_namespace_admits_no_protected_ingress_when_the
 }
 
 /// Replaces the rules of an Ingress with one path for each of the hosts `cNUMBER.test`.
-fn set_customers(state: &mut MockState, name: &str, numbers: Range<usize>) {
+pub fn set_customers(state: &mut MockState, name: &str, numbers: Range<usize>) {
     let rules = &mut ingress(state, name)["spec"]["rules"];
     let http = json!({ "paths": [rules[0]["http"]["paths"][0]] });
     *rules = numbers.map(|number| json!({ "host": format!("c{number}.test"), "http": http })).collect();
@@ -341,6 +341,36 @@ fn protections_for_served_hosts_exceed_the_budget_only_by_the_overdraft_of_their
         assert!(serves(state, "saas-guarded0.shop.test") && !serves(state, "saas-guarded5.shop.test"));
         assert!(state.active_bytes() <= before + (64 << 10) && serves(state, "saas-n0.shop.test"));
         assert!(route_for(state, "*.shop.test", "/").is_none_or(|route| route["service"].is_null()));
+    });
+}
+
+#[test]
+fn a_returning_route_does_not_renew_the_overdraft_of_its_namespace() {
+    let servers = full_servers(|state| {
+        add(state, "ingresses", "saas/landing", manifest("Prefix *.shop.test/ web", &[]));
+    });
+    let _controller = servers.start_controller();
+    let before = servers.update(|state| state.active_bytes());
+    // Each Ingress needs about 20 KiB.
+    for number in 0..6 {
+        let name = format!("guarded{number}");
+        servers.update(|state| {
+            add_ingress(state, &format!("saas/{name}"), 60, false);
+            protect(state, &name);
+            state.watch_generation += 1;
+        });
+        let is_served = |state: &MockState| serves(state, &format!("saas-{name}.shop.test"));
+        servers.wait_until(|state| is_served(state) || has_event(state, &name, "memory"));
+        for (class, is_served) in [("mistyped", false), ("gogate", true)] {
+            servers.update(|state| {
+                ingress(state, "n0")["spec"]["ingressClassName"] = json!(class);
+                state.watch_generation += 1;
+            });
+            servers.wait_until(|state| serves(state, "saas-n0.shop.test") == is_served);
+        }
+    }
+    servers.update(|state| {
+        assert!(serves(state, "saas-guarded1.shop.test") && state.active_bytes() <= before + (64 << 10));
     });
 }
 
