@@ -29,7 +29,7 @@ use tokio_rustls::rustls::{
 
 use crate::{
     alt_names::AltNameVerifier, client_trust::ClientCas, direct::DirectTrustVerifier,
-    no_clients::NoTrustedClients,
+    no_clients::NoTrustedClients, shared_verifiers::shared_verifier,
 };
 
 /// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
@@ -95,16 +95,14 @@ pub fn listener_with_client_cas(
     is_1_3_only: bool,
     protocols: &[&str],
 ) -> Result<(Arc<ServerConfig>, Option<ClientCas>), Refusal> {
-    let cas = clients.map(|(cas, is_required)| -> Result<_, Refusal> {
-        let verifier = client_verifier(cas, is_required)?;
-        let cas = &without_comments(cas);
-        Ok(ClientCas::new(if is_blank(cas) {
-            verifier
-        } else {
-            Arc::new(direct_trust_verifier(verifier, cas)?)
-        }))
+    let verifier = clients.map(|(cas, is_required)| {
+        shared_verifier(cas, is_required, || {
+            let verifier = client_verifier(cas, is_required)?;
+            let cas = &without_comments(cas);
+            Ok(if is_blank(cas) { verifier } else { Arc::new(direct_trust_verifier(verifier, cas)?) })
+        })
     });
-    let cas = cas.transpose()?;
+    let cas = verifier.transpose()?.map(ClientCas::new);
     let verifier = cas.as_ref().map(|cas| Arc::clone(&cas.verifier));
     Ok((with_session_tickets(server_config(certificates, verifier, is_1_3_only, protocols)?)?, cas))
 }

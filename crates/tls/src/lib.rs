@@ -16,6 +16,7 @@ pub mod http_client;
 pub mod jose;
 mod no_clients;
 pub mod self_signed;
+mod shared_verifiers;
 mod subject;
 
 pub use self::{

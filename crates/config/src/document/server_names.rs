@@ -61,7 +61,7 @@ pub struct ServerName {
 }
 
 /// The settings for terminating TLS for one server name.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ServerNameTls {
     /// Names of certificates. If the list is empty, the listener's certificates apply.
     pub certificates: Vec<String>,

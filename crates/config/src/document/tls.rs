@@ -112,7 +112,7 @@ pub enum TlsVersion {
 }
 
 /// Whether a listener requests client certificates.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ClientAuth {
     /// No client certificate is requested.
     None,

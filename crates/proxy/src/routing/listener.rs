@@ -1,6 +1,11 @@
 //! The compiled settings of a listener, and the selection of TLS settings and a destination by SNI.
 
-use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::{HashMap, hash_map::Entry},
+    sync::Arc,
+    time::Duration,
+};
 
 use gogate_config::document::{ConnectionRate, HostPattern, Listener, Protocol, ServerName, StreamShare};
 use gogate_http::{head::headers::TlsSelection, worker::error::ProxyError};
@@ -16,6 +21,10 @@ use crate::{
     },
     shared::NameMap,
 };
+
+#[cfg(test)]
+#[path = "tests/listener.rs"]
+mod tests;
 
 /// The settings that a listener applies to new connections.
 #[derive(Debug)]
@@ -103,7 +112,13 @@ impl CompiledListener {
                 names.insert(lookup_key(host), entry);
             }
         }
-        for ServerName { host, tls: settings, split, isolated } in &listener.server_names {
+        // Names with equal settings share a configuration. The known names come first, so that a new name does not replace theirs.
+        let mut configs = HashMap::new();
+        let (known, new): (Vec<_>, Vec<_>) = listener
+            .server_names
+            .iter()
+            .partition(|name| previous.is_some_and(|old| old.names.contains_key(&lookup_key(&name.host))));
+        for ServerName { host, tls: settings, split, isolated } in known.into_iter().chain(new) {
             let key = lookup_key(host);
             let old = previous.and_then(|old| old.names.get(&key));
             let destination = if split.is_empty() {
@@ -114,8 +129,12 @@ impl CompiledListener {
             let (is_http, old_tls) = (destination.is_routes(), old.and_then(|old| old.tls.as_ref()));
             let tls = settings
                 .as_ref()
-                .map(|settings| {
-                    ListenerTls::for_server_name(settings, is_http, certificates, tls.as_ref(), old_tls)
+                .map(|settings| match configs.entry((settings, is_http)) {
+                    Entry::Occupied(shared) => Ok(Arc::clone(shared.get())),
+                    Entry::Vacant(vacant) => {
+                        ListenerTls::for_server_name(settings, is_http, certificates, tls.as_ref(), old_tls)
+                            .map(|config| Arc::clone(vacant.insert(config)))
+                    }
                 })
                 .transpose()
                 .map_err(|reason| ClientCaError { server_name: Some(host.clone()), reason })?;
