@@ -82,11 +82,6 @@ impl ActiveDocument {
         of_host.map(|(pair, _)| pair).filter(|pair| namespace_of_entry(pair) == namespace).min()
     }
 
-    /// Returns how many more hosts have a certificate in `part` than in the active part.
-    pub fn added_certified_hosts(&self, part: &Part) -> usize {
-        served_hosts(part).count().saturating_sub(self.served_hosts.len())
-    }
-
     /// Returns the key pairs of `part` that serve a host which already has a certificate.
     pub fn successors_in<'a>(&self, part: &'a Part) -> HashSet<&'a str> {
         let certified: HashSet<&str> = self.served_hosts.iter().map(|(_, host)| host.as_str()).collect();

@@ -16,10 +16,7 @@ use serde_json::Value;
 
 use super::{
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
-    memory_budget::{
-        MEMORY_PER_CERTIFIED_NAME, MemoryBudget, memory_of_entries, memory_of_larger_key_pair,
-        memory_of_secret,
-    },
+    memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_key_pair, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
@@ -27,7 +24,7 @@ use super::{
     recent_entries::RecentEntries,
     rejections::Rejections,
     served::{Growth, ServedEntries, listener_entries_by_owner},
-    server_names::new_server_names,
+    server_names::{ServerNameGrowth, server_name_growth},
 };
 use crate::resources::object::Owner;
 
@@ -106,13 +103,15 @@ struct Comparison<'a, 's> {
 
 impl<'a> Comparison<'a, '_> {
     /// Divides the growth into the additions that can wait, and the urgent growth of each namespace.
-    fn growth(&self) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
+    fn growth(
+        &self,
+        mut server_names: HashMap<&Owner, ServerNameGrowth<'a>>,
+    ) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
         let mut sizes = sizes_by_owner(self.part, self.document);
         let new_gateways = self.served.new_gateways(self.part, self.document).into_iter();
         sizes.extend(new_gateways.map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
         let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
         let mut listener_entries = listener_entries_by_owner(self.part, self.document);
-        let mut server_names = new_server_names(self.part, self.document, self.served, self.recent);
         let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
         for (index, route) in self.part.routes.iter().enumerate() {
             route.owner.iter().for_each(|owner| routes_by_owner.entry(owner).or_default().push(index));
@@ -132,8 +131,9 @@ impl<'a> Comparison<'a, '_> {
                 self.recent.held_bytes_of_routes(&routes, self.served) + self.recent.held_bytes_of(&entries);
             let added_bytes = added_bytes + names.urgent_bytes;
             let of_names = names.postponable.iter();
-            let name_additions =
-                of_names.map(|&(host, memory)| ((owner, Addition::ServerName(host)), memory));
+            let name_additions = of_names.map(|&(host, bytes)| {
+                ((owner, Addition::ServerName(host)), memory_of_entries(Size::of_bytes(bytes)))
+            });
             if (1..=held_bytes).contains(&added_bytes) {
                 additions.extend(name_additions);
                 continue;
@@ -212,7 +212,6 @@ impl Rejections {
     pub(crate) fn memory_of_change(&self, part: &Part, changed: Size) -> usize {
         let held = if changed.bytes > 0 { self.held_memory() } else { 0 };
         held + memory_of_entries(changed)
-            + self.active.added_certified_hosts(part) * MEMORY_PER_CERTIFIED_NAME
             + self.new_secrets(part).map(|(name, _)| memory_of_secret(part, name)).sum::<usize>()
             + self.renewals(part).map(|renewal| renewal.added_memory(part)).sum::<usize>()
     }
@@ -238,7 +237,7 @@ impl Rejections {
             recent: &self.active.recent_entries,
             postponed: &self.postponed_routes,
         }
-        .growth();
+        .growth(server_name_growth(part, &document, served, &self.active));
         let occupied = overdrafts.measure_namespaces(part, &document, served, &self.active.recent_entries);
         budget.hold(self.held_memory());
         self.add_secrets(part, &mut additions, &mut budget);
@@ -255,6 +254,22 @@ impl Rejections {
                 overdrawn.insert(name);
             }
         }
+        let mut reject_beyond_overdrafts = |rejections: &mut Self, skipped: &HashSet<&str>| {
+            let mut has_progress = false;
+            for &name in overdrawn.iter().filter(|name| !skipped.contains(*name)) {
+                let occupied_bytes = occupied.get(name).copied().unwrap_or_default();
+                let excess = overdrafts.excess_bytes(name, occupied_bytes, namespaces[name].urgent_bytes());
+                has_progress |= rejections.reject_urgent_growth(&namespaces[name].urgent, excess);
+            }
+            has_progress
+        };
+        // Growth that is rejected in any case must not keep out the additions of others. The urgent growth of a namespace is complete
+        // only when none of its further routes can be postponed.
+        let further_routes = additions.keys().filter(|(_, addition)| matches!(addition, Addition::Routes(_)));
+        let incomplete = further_routes.map(|(owner, _)| &*owner.id.name.namespace).collect();
+        if reject_beyond_overdrafts(self, &incomplete) {
+            return Some(budget);
+        }
         let mut additions = Vec::from_iter(additions);
         additions.sort_by_key(|((owner, _), _)| !is_small(&owner.id.name.namespace));
         let mut has_progress = false;
@@ -268,19 +283,13 @@ impl Rejections {
                 has_progress |= self.reject_addition(part, owner, addition);
             }
         }
-        // The urgent growth is complete only when no further route is postponed.
-        if has_progress {
+        if has_progress || reject_beyond_overdrafts(self, &HashSet::new()) {
             return Some(budget);
         }
         overdrafts.settle(|name| {
             !namespaces.contains_key(name) || covered.contains(name) && !overdrawn.contains(name)
         });
-        for (name, namespace) in namespaces.into_iter().filter(|(name, _)| overdrawn.contains(name)) {
-            let occupied_bytes = occupied.get(name).copied().unwrap_or_default();
-            let excess = overdrafts.excess_bytes(name, occupied_bytes, namespace.urgent_bytes());
-            has_progress |= self.reject_urgent_growth(namespace.urgent, excess);
-        }
-        has_progress.then_some(budget)
+        None
     }
 
     /// Adds the memory of each new secret to the addition of its object, or as an addition of its own. The other secrets are charged to
@@ -346,7 +355,8 @@ impl Rejections {
     }
 
     /// Rejects objects that have together grown by at least `bytes`. New objects come first, and then those that have grown most.
-    fn reject_urgent_growth(&mut self, mut objects: Vec<UrgentGrowth<'_>>, mut bytes: usize) -> bool {
+    fn reject_urgent_growth(&mut self, objects: &[UrgentGrowth<'_>], mut bytes: usize) -> bool {
+        let mut objects = Vec::from_iter(objects);
         objects.sort_by_key(|object| Reverse((object.is_new, object.bytes)));
         let mut has_progress = false;
         for object in objects {

@@ -3,7 +3,7 @@
 //! can borrow.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     ops::Add,
 };
 
@@ -29,7 +29,7 @@ pub(crate) const SECRETS_BEFORE_FORMAT_8_MAX: usize = 1800;
 const NAMESPACE_ROUTES_MAX: usize = 30_000;
 
 /// The gateway stores an entry with about this many bytes more than its JSON has, most of them for the name of the part.
-const ENTRY_OVERHEAD_BYTES: usize = 24;
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 /// The objects of a namespace count as small until they have this size together.
 pub(super) const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100, expressions: 32 };
@@ -409,13 +409,19 @@ fn resent_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Owne
 }
 
 /// Returns the oldest object that has a route or an entry for each pair of listener and host.
-pub(super) fn server_name_owners(part: &Part) -> Vec<(&Owner, &str, &str)> {
+pub(super) fn server_name_owners<'a>(part: &'a Part) -> Vec<(&'a Owner, &'a str, &'a str)> {
     let mut names: Vec<_> =
         part.server_name_claims.iter().map(|own| (&*own.owner, &*own.listener, &*own.server_name)).collect();
-    for OwnedRoute { spec, owner } in part.routes.iter().map(|route| &**route) {
-        let host = spec.r#match.as_ref().and_then(|conditions| conditions.host.as_deref());
-        if let Some((owner, host)) = owner.as_deref().zip(host) {
-            names.extend(spec.listeners.iter().map(|listener| (owner, listener.as_str(), host)));
+    // The server name of an Ingress exists even if the routes for HTTPS are postponed.
+    let of_ingresses = part.routes.iter().filter(|route| route.is_of_ingress());
+    let ingress_listeners = BTreeSet::from_iter(of_ingresses.flat_map(|route| &route.spec.listeners));
+    for route in &part.routes {
+        let Some(owner) = route.owner.as_deref().filter(|_| !route.host().is_empty()) else { continue };
+        let name_at = |listener: &'a String| (owner, listener.as_str(), route.host());
+        if route.is_of_ingress() {
+            names.extend(ingress_listeners.iter().copied().map(name_at));
+        } else {
+            names.extend(route.spec.listeners.iter().map(name_at));
         }
     }
     names.sort_unstable();

@@ -13,8 +13,6 @@ const MEMORY_PER_BYTE: usize = 110;
 const MEMORY_PER_EXPRESSION: usize = 32 << 10;
 const MEMORY_PER_SECRET: usize = 24 << 10;
 const MEMORY_PER_SECRET_BYTE: usize = 12;
-/// Each server name with a certificate has a TLS configuration of its own, even if it shares that certificate.
-pub(super) const MEMORY_PER_CERTIFIED_NAME: usize = 24 << 10;
 
 /// The assumed size of a deferred secret. An RSA key with a chain of three certificates has this size.
 const DEFERRED_SECRET_BYTES: usize = 5 << 10;

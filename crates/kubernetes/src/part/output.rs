@@ -7,7 +7,7 @@ use std::{
 
 use gogate_config::spec::{DocumentSpec, RouteSpec};
 
-use crate::resources::{ObjectId, endpoints::EndpointSource, object::Owner};
+use crate::resources::{Kind, ObjectId, endpoints::EndpointSource, object::Owner};
 
 /// Everything that the controller stores in the gogate cluster.
 #[derive(Default, PartialEq)]
@@ -82,6 +82,10 @@ impl OwnedRoute {
     /// Returns the route's host pattern, which is empty for a route without a host.
     pub(super) fn host(&self) -> &str {
         self.spec.r#match.as_ref().and_then(|conditions| conditions.host.as_deref()).unwrap_or_default()
+    }
+
+    pub(super) fn is_of_ingress(&self) -> bool {
+        self.owner.as_ref().is_some_and(|owner| owner.id.kind == Kind::Ingress)
     }
 
     pub(crate) fn namespace(&self) -> Option<&str> {

@@ -35,7 +35,7 @@ impl Overdrafts {
         served: &ServedEntries,
         recent: &RecentEntries,
     ) -> HashMap<String, usize> {
-        let bytes_of = |id: &EntryId| served.bytes.get(id).unwrap_or(&0) + recent.held_bytes_of([id]);
+        let bytes_of = |id: &EntryId| recent.occupied_bytes_of(id, served);
         self.namespaces.retain(|id, _| bytes_of(id) > 0);
         let routes = part.routes.iter().enumerate().filter_map(|(index, route)| {
             Some((label_of(&document["routes"][index])?, route.owner.as_deref()?))

@@ -106,6 +106,11 @@ impl RecentEntries {
         ids.into_iter().filter_map(|id| self.held_bytes.get(id)).sum()
     }
 
+    /// Returns the size of an active entry, together with the memory that is held for it.
+    pub(super) fn occupied_bytes_of(&self, id: &EntryId, served: &ServedEntries) -> usize {
+        served.bytes.get(id).unwrap_or(&0) + self.held_bytes_of([id])
+    }
+
     pub(super) fn total_held_bytes(&self) -> usize {
         self.held_bytes.values().sum()
     }

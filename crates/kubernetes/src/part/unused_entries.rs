@@ -6,7 +6,6 @@ use gogate_config::spec::{ListenerSpec, ServerNameSpec};
 use serde_json::Value;
 
 use super::output::{OwnedRoute, Part};
-use crate::resources::Kind;
 
 /// The sections whose entries are needed only while something refers to them.
 const REFERENCED_SECTIONS: [&str; 4] = ["services", "policies", "budgets", "certificates"];
@@ -74,8 +73,7 @@ pub(super) fn remove_routes(part: &mut Part, is_removed: impl Fn(&OwnedRoute) ->
     for (index, route) in part.routes.iter().enumerate().filter(|(_, route)| is_removed(route)) {
         references.release(&json["routes"][index]);
         // The server names of a Gateway belong to its listeners, and not to its routes.
-        let is_of_ingress = route.owner.as_ref().is_some_and(|owner| owner.id.kind == Kind::Ingress);
-        if !is_of_ingress || remaining_hosts.contains(route.host()) {
+        if !route.is_of_ingress() || remaining_hosts.contains(route.host()) {
             continue;
         }
         for name in &route.spec.listeners {
