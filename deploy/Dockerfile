@@ -4,7 +4,7 @@
 #     docker run --rm gogate version
 
 # The Rust version must be that of deploy/profile/compiler, because the PGO profile applies to no other compiler.
-FROM rust:1.95.0-slim-bookworm AS build
+FROM rust:1.100.1-slim-bookworm AS build
 ENV REQUIRE_PGO=true
 # `dist` is fully optimised. `quick` compiles much faster, but uses more CPU per request; see docs/design/benchmarks.md#build-profiles.
 ARG PROFILE=dist

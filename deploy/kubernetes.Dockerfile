@@ -5,7 +5,7 @@
 # This is not a stage of deploy/Dockerfile, because Docker without BuildKit would then compile the controller for the gateway's image too.
 
 # The Rust version is that of deploy/profile/compiler, so that both images have the same compiler and base image.
-FROM rust:1.95.0-slim-bookworm AS build
+FROM rust:1.100.1-slim-bookworm AS build
 WORKDIR /build
 COPY . .
 # Cargo requires a source file in every member of the workspace.

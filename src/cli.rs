@@ -193,7 +193,6 @@ pub enum CliError {
 }
 
 /// Parses `args`, runs the selected command and returns its exit code.
-#[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -> ExitCode {
     let cli = match parse(args) {
         Ok(cli) => cli,

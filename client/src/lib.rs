@@ -196,7 +196,7 @@ impl Client {
     /// ```no_run
     /// use gogate_client::{
     ///     Client,
-    ///     rustls::{ClientConfig, RootCertStore, pki_types::{CertificateDer, pem::PemObject}},
+    ///     rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs, pki_types::{CertificateDer, pem::PemObject}},
     /// };
     ///
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -204,7 +204,10 @@ impl Client {
     /// for certificate in CertificateDer::pem_file_iter("ca.pem")? {
     ///     roots.add(certificate?)?;
     /// }
-    /// let tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    /// let tls = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+    ///     .with_safe_default_protocol_versions()?
+    ///     .with_root_certificates(roots)
+    ///     .with_no_client_auth();
     /// let client = Client::with_tls(["https://10.0.0.1:7070"], None, tls.into())?;
     /// # Ok(())
     /// # }

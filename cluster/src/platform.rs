@@ -19,12 +19,12 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use rand::{
-    Rng, RngCore,
+    RngExt, TryRng,
     distr::{
         Distribution, StandardUniform,
         uniform::{SampleRange, SampleUniform},
     },
-    rand_core::impls,
+    rand_core::{Infallible, utils},
 };
 use tokio::sync::oneshot;
 
@@ -104,16 +104,19 @@ pub(crate) fn spawn_thread(
 /// Adapts the platform's random bytes to the distributions of `rand`.
 struct PlatformRng;
 
-impl RngCore for PlatformRng {
-    fn next_u32(&mut self) -> u32 {
-        impls::next_u32_via_fill(self)
+impl TryRng for PlatformRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        utils::next_word_via_fill(self)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        impls::next_u64_via_fill(self)
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        utils::next_word_via_fill(self)
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         current().fill_random(bytes);
+        Ok(())
     }
 }

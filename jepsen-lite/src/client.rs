@@ -6,7 +6,7 @@
 
 mod events;
 mod grpc;
-mod handshake;
+pub(crate) mod handshake;
 mod http;
 mod http2;
 mod responses;

@@ -24,7 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rand::Rng;
+use rand::RngExt;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 
 /// The maximum size of a chunk that the relay reads at once.

@@ -28,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rand::Rng;
+use rand::RngExt;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, getrlimit, kill_process, prlimit, set_parent_process_death_signal,
 };
@@ -121,7 +121,7 @@ impl Processes {
             .enumerate()
             .map(|(index, (admin, peer, link))| {
                 let name = format!("n{}", index + 1);
-                let link = Some(link).filter(|_| links);
+                let link = links.then_some(link);
                 let advertise = link.as_ref().map_or(Ok(peer), TcpListener::local_addr)?;
                 Ok(Node {
                     dir: dir.join(&name),

@@ -32,7 +32,7 @@ mod wire;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use futures_util::future::join_all;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 use self::{
     accounting::Ledger,
@@ -91,7 +91,7 @@ fn random_combination(rng: &mut StdRng) -> Combination {
     let caches: Vec<&Sample> = extras.iter().copied().filter(|sample| sample.caches).collect();
     let cache = caches.choose(rng).filter(|_| rng.random_bool(0.5)).copied();
     let count = rng.random_range(3..=RANDOM_SET_SIZE_MAX) - usize::from(cache.is_some());
-    Combination::new(action, extras.choose_multiple(rng, count).copied().chain(cache))
+    Combination::new(action, extras.sample(rng, count).copied().chain(cache))
 }
 
 async fn run(site: &Site, combinations: Vec<Combination>) {

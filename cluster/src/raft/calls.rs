@@ -315,7 +315,7 @@ impl<M: StateMachine> RaftHandle<M> {
             vote,
             last_log_id: message.last_log.as_ref().map(convert::log_id_from_message),
             // openraft ignores its leader's lease for an election that this leader has authorized.
-            leadership_transfer_from: Some(self.saved_vote()?).filter(|_| leaves_leader && is_candidate),
+            leadership_transfer_from: (leaves_leader && is_candidate).then_some(self.saved_vote()?),
         };
         let response = self.raft.vote(request).await.map_err(raft_stopped_status)?;
         Ok(v1::VoteReply {

@@ -4,7 +4,7 @@ use gogate_cluster::{
     state::{Command, EDITS_SINCE, HISTORY, NewDocument, Outcome, PART_HISTORY, SharedText, Splice, State},
     storage::codec::{decode_state, encode_state},
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 fn document(content: &str, expected: u64) -> NewDocument {
     NewDocument { expected: Some(expected), content: content.into(), by: String::new(), at_ms: 0 }

@@ -6,7 +6,7 @@
 use std::{sync::LazyLock, time::Duration};
 
 use gogate_cluster::state::FORMAT;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 /// A crash or a network, disk or clock fault that the simulation injects. Several faults may overlap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,13 +148,13 @@ pub fn enabled_bug() -> Option<&'static str> {
     ENABLED_BUG.as_deref().filter(|bug| cfg!(feature = "bugs") && !bug.is_empty())
 }
 
-fn choose<T: Copy>(rng: &mut impl Rng, options: &[T]) -> T {
+fn choose<T: Copy>(rng: &mut impl RngExt, options: &[T]) -> T {
     *options.choose(rng).unwrap()
 }
 
-fn random_subset<T: Copy>(rng: &mut impl Rng, all: &[T], sizes: &[usize]) -> Vec<T> {
+fn random_subset<T: Copy>(rng: &mut impl RngExt, all: &[T], sizes: &[usize]) -> Vec<T> {
     let size = choose(rng, sizes);
-    all.choose_multiple(rng, size).copied().collect()
+    all.sample(rng, size).copied().collect()
 }
 
 impl SimulationPlan {

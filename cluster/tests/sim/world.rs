@@ -17,7 +17,7 @@ use gogate_cluster::{
     Cluster, ClusterConfig, PeerSecret, Timers,
     storage::codec::{EntryRecord, LogPosition, PayloadRecord},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use crate::{
     machine::{DATA_DIR, DiskEvent, Machine, NodeSettings, SimDisk},
@@ -265,7 +265,7 @@ impl World {
 
     /// Returns `count` of the `options`, or all if there are fewer.
     pub fn choose_several(&self, options: &[usize], count: usize) -> Vec<usize> {
-        options.choose_multiple(&mut *self.rng.borrow_mut(), count).copied().collect()
+        options.sample(&mut *self.rng.borrow_mut(), count).copied().collect()
     }
 
     pub fn random_bool(&self, probability: f64) -> bool {

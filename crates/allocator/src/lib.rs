@@ -15,8 +15,6 @@ pub fn release_free_pages() {
 #[doc(hidden)]
 #[expect(unsafe_code, reason = "the `mimalloc` crate has no wrapper for this function")]
 pub fn release_pages_without_delay() {
-    /// The value of `mi_option_purge_delay` in mimalloc.h, for which the bindings have no constant.
-    const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
     // SAFETY: The option exists, and no other thread can read it yet.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, 0) }
+    unsafe { libmimalloc_sys::mi_option_set_default(libmimalloc_sys::mi_option_purge_delay, 0) }
 }

@@ -57,14 +57,14 @@ impl RequestCounts {
     /// Subtracts one from a consumer's count. Returns `false` if the count is 0.
     pub(crate) fn try_decrement(&self, consumer: ConsumerId) -> bool {
         self.get(consumer) > 0
-            && self.counter(consumer).fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok()
+            && self.counter(consumer).try_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok()
     }
 
     /// Returns the counter of a consumer, and claims a slot for it if necessary.
     pub(crate) fn counter(&self, consumer: ConsumerId) -> &AtomicU64 {
         for slot in self.probe(consumer) {
             let claim =
-                slot.consumer.fetch_update(Relaxed, Relaxed, |stored| (stored == 0).then_some(consumer));
+                slot.consumer.try_update(Relaxed, Relaxed, |stored| (stored == 0).then_some(consumer));
             if claim.is_ok() || claim == Err(consumer) {
                 return &slot.requests;
             }

@@ -172,8 +172,8 @@ impl TokenReservation {
         let converted = |refill_us| RateCost { refill_us, rate: earlier_rate }.refill_us_at(rate);
         let cost_us = refill_time_us(tokens, rate.max(earlier_rate));
         let _ = counter(Column::RateCosts)
-            .fetch_update(Relaxed, Relaxed, |sum_us| Some(converted(sum_us).saturating_add(cost_us)));
-        let _ = counter(Column::ShareFullAt).fetch_update(Relaxed, Relaxed, |full_at_us| {
+            .try_update(Relaxed, Relaxed, |sum_us| Some(converted(sum_us).saturating_add(cost_us)));
+        let _ = counter(Column::ShareFullAt).try_update(Relaxed, Relaxed, |full_at_us| {
             let refill_us = converted(time_until_full_us(full_at_us, now_us)) + cost_us * view.nodes;
             Some(now_us.saturating_add(refill_us.min(REFILL_MAX_US)))
         });

@@ -214,7 +214,7 @@ impl EnforcerView {
             (Ok(open), credits - 1)
         } else {
             let counter = requests.counter(consumer);
-            let before = counter.fetch_update(Relaxed, Relaxed, |open| fits(open).then_some(open + 1));
+            let before = counter.try_update(Relaxed, Relaxed, |open| fits(open).then_some(open + 1));
             (before.map(|open| open + 1), credits)
         };
         let (Ok(open) | Err(open)) = counted;

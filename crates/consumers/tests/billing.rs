@@ -15,7 +15,7 @@ use gogate_consumers::{
     PeriodUnit, PlanQuota, Receipt, Reporter, Statement, TokenEstimate, TokenLimits, TokenReport,
     TokenReservation, TokenUsage, UsageReport,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
 const HOUR_MS: u64 = 3_600_000;
 const FEBRUARY_2028_MS: u64 = 1_832_976_000_000;
@@ -128,7 +128,7 @@ impl Books {
     }
 
     fn store_and_load(&mut self) {
-        let bytes = postcard::to_stdvec(&(&self.state, self.state.ledgers())).unwrap();
+        let bytes = postcard::to_vec(&(&self.state, self.state.ledgers())).unwrap();
         let (mut loaded, ledgers): (ConsumerState, _) = postcard::from_bytes(&bytes).unwrap();
         loaded.load_ledgers(ledgers);
         assert_eq!(loaded, self.state);

@@ -13,7 +13,7 @@ use gogate_consumers::{
     Ban, BanTarget, Clock, ConsumerChange, ConsumerRefusal, ConsumerState, ConsumerUpdate, Contact, Enforcer,
     Hour, KEYS_PER_CONSUMER_MAX, Key, Network, PartitionRule, PeriodUnit, Quota, Reporter, UsageReport,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -25,7 +25,7 @@ const FIRST: u64 = 1;
 
 /// Encodes the state as the cluster does, and decodes it again.
 fn stored_and_loaded(state: &ConsumerState) -> ConsumerState {
-    postcard::from_bytes(&postcard::to_stdvec(state).unwrap()).unwrap()
+    postcard::from_bytes(&postcard::to_vec(state).unwrap()).unwrap()
 }
 
 fn key(number: u32) -> Key {

@@ -405,7 +405,7 @@ fn a_reset_returns_the_quota_and_a_restore_keeps_the_usage_of_each_model() {
     let expected = [("fast".into(), amounts(1)), ("smart".into(), amounts(2))];
     assert_eq!(nodes.models(), expected);
 
-    let bytes = postcard::to_stdvec(&(&nodes.state, nodes.state.ledgers())).unwrap();
+    let bytes = postcard::to_vec(&(&nodes.state, nodes.state.ledgers())).unwrap();
     let (mut loaded, ledgers): (ConsumerState, _) = postcard::from_bytes(&bytes).unwrap();
     loaded.load_ledgers(ledgers);
     assert_eq!(loaded, nodes.state);
@@ -493,7 +493,7 @@ fn a_restore_keeps_the_past_targets_of_deleted_consumers_with_the_same_name() {
     nodes.state.buffer_restored(items).unwrap();
 
     let bytes =
-        postcard::to_stdvec(&(&nodes.state, nodes.state.ledgers(), nodes.state.ledger_additions())).unwrap();
+        postcard::to_vec(&(&nodes.state, nodes.state.ledgers(), nodes.state.ledger_additions())).unwrap();
     let (mut loaded, ledgers, targets): (ConsumerState, _, _) = postcard::from_bytes(&bytes).unwrap();
     loaded.load_ledgers(ledgers);
     loaded.load_ledger_additions(targets);

@@ -154,7 +154,7 @@ fn leading_value(text: &str) -> &str {
 /// Counts the keys and list items outside of quotes and comments. The parser cannot do that, because it needs the memory in question.
 fn for_line(line: &str) -> usize {
     let (mut total, mut quote, mut previous, mut has_key) = (0, None, b' ', false);
-    let mut bytes = line.bytes().chain([b',']).peekable();
+    let mut bytes = line.bytes().chain(*b",").peekable();
     while let Some(byte) = bytes.next() {
         match (quote, byte) {
             (Some(b'"'), b'\\') => drop(bytes.next()),

@@ -291,7 +291,8 @@ pub(super) async fn query_name_server(
     let name = Name::new(name).map_err(|error| LookupError::new(&error.to_string()))?;
     query.set_flags(PacketFlag::RECURSION_DESIRED);
     query.questions.push(Question::new(name, kind.into(), CLASS::IN.into(), false));
-    *query.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
+    *query.opt_mut() =
+        Some(OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0, flags: 0 });
     let bytes = query.build_bytes_vec().map_err(|error| LookupError::new(&error.to_string()))?;
 
     let mut response = query_over_udp(server, &bytes, id).await?;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gogate_consumers::PricedTokens;
 use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 

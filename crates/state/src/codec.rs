@@ -63,14 +63,15 @@ pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
 /// growth of a large vector needs memory for a second copy.
 #[doc(hidden)]
 pub fn encode_after<T: Serialize>(mut bytes: Vec<u8>, value: &T, spare: usize) -> Vec<u8> {
-    let size = postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default());
+    let size = postcard::serialized_size(value);
     bytes.reserve_exact(1 + size.unwrap_or(0) + spare);
     bytes.push(OLDEST);
     append_encoded(bytes, value)
 }
 
-pub(crate) fn append_encoded<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
-    postcard::to_extend(value, bytes).expect("serializing these types into a Vec cannot fail")
+pub(crate) fn append_encoded<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> Vec<u8> {
+    postcard::to_extend(value, &mut bytes).expect("serializing these types into a Vec cannot fail");
+    bytes
 }
 
 /// Decodes a value that [`encode`] wrote. Trailing bytes are an error.

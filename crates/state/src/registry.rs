@@ -747,7 +747,7 @@ mod tests {
         let now_ms = 1000 + EXPIRY_GRACE_MS;
         assert_eq!(registry.expire(now_ms, FORMAT).len(), 20);
         assert_eq!(registry.spread().map(|name| &**name).collect::<Vec<_>>(), ["api"]);
-        let bytes = postcard::to_stdvec(&registry).unwrap();
+        let bytes = postcard::to_vec(&registry).unwrap();
         assert_eq!(postcard::from_bytes::<Registry>(&bytes).unwrap(), registry);
         for number in 0..50 {
             if let Some(epoch) = registry.get(&format!("i{number}")).map(|instance| instance.epoch) {

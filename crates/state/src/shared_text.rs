@@ -203,7 +203,7 @@ impl SharedText {
             (start, next) = (end, next.max(end));
         }
         for Splice { range, text } in splices {
-            chunker.pending += Some(text).filter(|_| *range == (self.len..self.len))?;
+            chunker.pending += (*range == (self.len..self.len)).then_some(text)?;
         }
         (next == self.len).then(|| chunker.finish().sharing_last_chunk_of(self))
     }

@@ -9,7 +9,8 @@ use std::{
 };
 
 use rustls::{
-    ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme,
+    ClientConfig, ClientConnection, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme,
+    WantsVerifier,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_name,
@@ -29,6 +30,13 @@ const INTERNAL_CA_NAME: &[u8] = b"gogate internal CA";
 #[derive(Debug)]
 struct AnyIssuerVerifier(WebPkiSupportedAlgorithms);
 
+/// Begins the TLS configuration of a client, with the default protocol versions.
+pub(crate) fn tls_client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .expect("the default provider supports the default versions")
+}
+
 pub(super) fn tls_handshake(address: SocketAddr, host: &str, timeout: Duration) -> Outcome {
     let error = match fetch_certificate(address, host, timeout) {
         Ok(seen) => return Outcome::Ok { seen },
@@ -43,7 +51,7 @@ pub(super) fn tls_handshake(address: SocketAddr, host: &str, timeout: Duration) 
 fn fetch_certificate(address: SocketAddr, host: &str, timeout: Duration) -> io::Result<Observation> {
     let verifier = AnyIssuerVerifier(aws_lc_rs::default_provider().signature_verification_algorithms);
     // Use a new configuration for each handshake, so that no session is resumed.
-    let config = ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let config = tls_client_builder().dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let name = ServerName::try_from(host.to_owned()).expect("the host is a valid DNS name");
     let mut tls = ClientConnection::new(Arc::new(config.with_no_client_auth()), name)
         .expect("the default TLS settings are valid");
@@ -120,7 +128,11 @@ mod tests {
             let key = PrivatePkcs8KeyDer::from(key.signing_key.serialize_der()).into();
             let key = aws_lc_rs::sign::any_supported_type(&key).unwrap();
             let shown = SingleCertAndKey::from(CertifiedKey::new(vec![leaf.cert.der().clone()], key));
-            let config = ServerConfig::builder().with_no_client_auth().with_cert_resolver(Arc::new(shown));
+            let config = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(shown));
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
             thread::spawn(move || {

@@ -12,7 +12,7 @@ use std::{
     path::Path,
 };
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 use rustix::io::Errno;
 
 pub(super) type Inode = u64;

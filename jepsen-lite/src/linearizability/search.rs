@@ -14,7 +14,7 @@
 
 use std::time::Instant;
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
     Interval, Limits, PartialLinearization, SearchResult,

@@ -1,6 +1,6 @@
 //! Compares the search with brute force on small histories, and tests its time and memory limits.
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::model::{Register, RegisterOperation, TextHash};

@@ -6,7 +6,7 @@
 
 use std::{io, thread, time::Duration};
 
-use rand::{Rng, rngs::StdRng, seq::SliceRandom};
+use rand::{RngExt, rngs::StdRng, seq::SliceRandom};
 use rustix::process::Rlimit;
 
 use super::{

@@ -8,7 +8,7 @@
 
 use std::{io, thread, time::Duration};
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use super::{
     context::{FaultContext, kill_each, start_with_links},

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, io, thread, time::Duration};
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
 use super::{Testbed, faults::fault_context, membership::current_leader, sites};
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{fs, io, process::Command, time::Duration};
 
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use crate::nemesis::FaultContext;
 

@@ -12,11 +12,11 @@ use std::{
 };
 
 use rcgen::CertifiedKey;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::RootCertStore;
 use serde_json::json;
 
 use super::{ClientStepFn, WorkloadEnv};
-use crate::client::{Client, Protocol, Timeouts};
+use crate::client::{Client, Protocol, Timeouts, handshake::tls_client_builder};
 
 /// A proxied request counts as failed after this timeout.
 const REQUEST_TIMEOUTS: Timeouts = Timeouts { server: None, client: Duration::from_secs(5) };
@@ -59,7 +59,7 @@ pub(super) fn clients(env: &WorkloadEnv) -> io::Result<impl Iterator<Item = Clie
 fn client_per_protocol(env: &WorkloadEnv, index: usize, roots: &RootCertStore) -> Vec<Client> {
     let mut clients = Vec::new();
     for (is_http2, name) in [(false, "http/1.1"), (true, "h2")] {
-        let mut config = ClientConfig::builder().with_root_certificates(roots.clone()).with_no_client_auth();
+        let mut config = tls_client_builder().with_root_certificates(roots.clone()).with_no_client_auth();
         config.alpn_protocols = vec![name.into()];
         for tls in [None, Some(Arc::new(config))] {
             let (nodes, over) = if tls.is_some() { (&env.secure, "tls") } else { (&env.web, "tcp") };

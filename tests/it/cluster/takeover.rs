@@ -207,8 +207,8 @@ fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
                     let response = connected.call("GET", "/", &[], "").unwrap();
                     assert_eq!((response.status, &*response.text()), (200, "hello"));
                     requests.fetch_add(1, Ordering::SeqCst);
-                    client = Some(connected)
-                        .filter(|_| keeps_connection && response.header("connection") != Some("close"));
+                    client = (keeps_connection && response.header("connection") != Some("close"))
+                        .then_some(connected);
                 }
             });
         }

@@ -11,14 +11,13 @@ use hyper::{
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
-use tokio_rustls::{
-    TlsConnector,
-    client::TlsStream,
-    rustls::{ClientConfig, RootCertStore},
-};
+use tokio_rustls::{TlsConnector, client::TlsStream, rustls::RootCertStore};
 
 use super::site::{Site, host_of};
-use crate::{harness::upstream::TIMEOUT, traffic::http3::Http3Client};
+use crate::{
+    harness::{tls_client_builder, upstream::TIMEOUT},
+    traffic::http3::Http3Client,
+};
 
 type RequestBody = BoxBody<Bytes, Infallible>;
 type Error = Box<dyn std::error::Error>;
@@ -48,7 +47,7 @@ async fn connect_tls(
 ) -> TokioIo<TlsStream<TcpStream>> {
     let stream = TcpStream::connect(address).await.unwrap();
     stream.set_nodelay(true).unwrap();
-    let mut config = ClientConfig::builder().with_root_certificates(roots.clone()).with_no_client_auth();
+    let mut config = tls_client_builder().with_root_certificates(roots.clone()).with_no_client_auth();
     config.alpn_protocols = vec![protocol.into()];
     let connector = TlsConnector::from(Arc::new(config));
     TokioIo::new(connector.connect(host_of("any").try_into().unwrap(), stream).await.unwrap())
@@ -103,7 +102,7 @@ impl Client {
         request.headers_mut().insert(header::HOST, url.host().unwrap().parse()?);
         sender.ready().await?;
         let response = read_body(sender.send_request(request.map(streamed)).await?).await?;
-        self.http1 = Some(sender).filter(|_| !response.headers().contains_key(header::CONNECTION));
+        self.http1 = (!response.headers().contains_key(header::CONNECTION)).then_some(sender);
         Ok(response)
     }
 

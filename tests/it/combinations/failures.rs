@@ -174,8 +174,8 @@ impl Case {
         if self.fault == Fault::ClientLeaves(Phase::Waiting) {
             return self.leave_while_waiting(node).await;
         }
-        let listener = Some(TcpListener::bind(self.endpoint).await.unwrap())
-            .filter(|_| self.fault != Fault::ServiceBreaks(Phase::Waiting));
+        let listener = TcpListener::bind(self.endpoint).await.unwrap();
+        let listener = (self.fault != Fault::ServiceBreaks(Phase::Waiting)).then_some(listener);
         for count in 1..=REPETITIONS {
             // The service's end stays open until the request is counted, because closing it would be another fault.
             let service = self.send_request(node, listener.as_ref()).await;

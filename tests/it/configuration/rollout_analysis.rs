@@ -10,7 +10,7 @@ use gogate::{
     },
     telemetry::outcomes::{ErrorClass, ResponseCounts},
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// The leader judges twice a second, so this is a rate of 200 requests per second.
 const ROUND: Duration = Duration::from_millis(500);

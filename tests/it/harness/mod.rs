@@ -13,6 +13,7 @@ pub(crate) mod oidc_provider;
 pub mod openapi;
 pub(crate) mod paced;
 mod service;
+mod tls;
 pub(crate) mod upstream;
 
 use std::time::{Duration, Instant};
@@ -21,6 +22,7 @@ pub use client::{Connection, Response, call, get, json};
 pub use cluster::{Program, TestCluster, free_address, gogate, run};
 pub use events::{Event, Events};
 pub use service::TestService;
+pub use tls::{tls_client_builder, tls_client_builder_for};
 
 /// The polling interval of [`eventually`].
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

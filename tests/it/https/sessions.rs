@@ -17,7 +17,7 @@ use tokio_rustls::rustls::{
 use crate::{
     admin::certificates::Authority,
     harness::{
-        TestCluster, eventually,
+        TestCluster, eventually, tls_client_builder_for,
         upstream::{Gateway, yaml},
     },
 };
@@ -63,7 +63,7 @@ impl TlsFixture {
     ) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
-        let config = ClientConfig::builder_with_protocol_versions(&[version]).with_root_certificates(roots);
+        let config = tls_client_builder_for(&[version]).with_root_certificates(roots);
         let Some((cert, key)) = own else { return Arc::new(config.with_no_client_auth()) };
         let chain = vec![CertificateDer::from_pem_file(cert).unwrap()];
         Arc::new(config.with_client_auth_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap()).unwrap())

@@ -16,7 +16,10 @@ use tokio_rustls::rustls::{
 
 use crate::{
     admin::certificates::Authority,
-    harness::upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml},
+    harness::{
+        tls_client_builder, tls_client_builder_for,
+        upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml},
+    },
     traffic::protocols::{POSTGRES_GSSAPI_REQUEST, POSTGRES_SSL_REQUEST},
 };
 
@@ -68,7 +71,7 @@ impl TlsFixture {
 
     /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
     pub fn client_config(&self, presented: Option<&str>) -> Arc<ClientConfig> {
-        let config = ClientConfig::builder().with_root_certificates(self.roots());
+        let config = tls_client_builder().with_root_certificates(self.roots());
         let read = |name: &str| {
             let file = |end: &str| self.folder.path().join(format!("{name}.{end}"));
             let certificate = CertificateDer::from_pem_file(file("pem")).unwrap();
@@ -236,7 +239,7 @@ fn client_certificate_header_is_forwarded_and_cannot_be_spoofed() {
 fn tls_1_2_is_accepted_unless_min_version_forbids_it() {
     let site = TlsFixture::new();
     let trust = site.client_config(None);
-    let old = ClientConfig::builder_with_protocol_versions(&[&TLS12]);
+    let old = tls_client_builder_for(&[&TLS12]);
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(site.ca.file()).unwrap()).unwrap();
     let old = Arc::new(old.with_root_certificates(roots).with_no_client_auth());

@@ -51,6 +51,7 @@ fn a_program_for_the_released_client_runs() {
     runtime.block_on(calls).unwrap().unwrap();
 }
 
+#[expect(deprecated, reason = "programs for earlier releases build their TLS configuration in this way")]
 fn connect(address: &str) -> Client {
     let tls = ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth();
     let secure: Result<Client, Error> =

@@ -429,6 +429,13 @@ fn dns_returns_only_non_critical_instances() {
         let expected = (code, false, records.iter().map(|record| (*record).to_owned()).collect());
         assert_eq!(ask(name, kind, true), expected, "{name}");
     }
+    let (socket, mut response) = (UdpSocket::bind("127.0.0.1:0").unwrap(), [0; 512]);
+    let (header, question) = ([0, 7, 1, 0, 0, 2, 0, 0, 0, 0, 0, 0], b"\x06consul\0\0\x01\0\x01");
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.send_to(&[&header[..], question, question].concat(), dns).unwrap();
+    let length = socket.recv(&mut response).unwrap();
+    let refusal = Packet::parse(&response[..length]).unwrap();
+    assert_eq!((refusal.id(), refusal.rcode()), (7, RCODE::FormatError), "a query has only one question");
     for port in 100..130 {
         client.register(&format!("i{port}"), (Ipv4Addr::LOCALHOST, port).into(), &Value::Null);
     }

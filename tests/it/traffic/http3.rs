@@ -11,10 +11,13 @@ use bytes::Bytes;
 use h3::error::Code;
 use http::Request;
 use quinn::crypto::rustls::QuicClientConfig;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::rustls::RootCertStore;
 
 use crate::{
-    harness::upstream::{Gateway, Upstream, yaml},
+    harness::{
+        tls_client_builder,
+        upstream::{Gateway, Upstream, yaml},
+    },
     https::tls::TlsFixture,
 };
 
@@ -26,7 +29,7 @@ pub struct Http3Client {
 
 impl Http3Client {
     pub async fn connect(address: SocketAddr, roots: RootCertStore, server_name: &str) -> Self {
-        let mut tls = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let mut tls = tls_client_builder().with_root_certificates(roots).with_no_client_auth();
         tls.alpn_protocols = vec![b"h3".into()];
         let config = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls).unwrap()));
         let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();

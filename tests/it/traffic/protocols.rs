@@ -117,7 +117,7 @@ fn stream_limited_service(runtime: &Runtime, streams_max: u32, refused: usize) -
                     builder.max_concurrent_streams(streams_max).handshake::<_, Bytes>(tcp).await.unwrap();
                 while let Some(Ok((_, mut respond))) = connection.accept().await {
                     let take = |left: usize| left.checked_sub(1);
-                    if left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok() {
+                    if left.try_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok() {
                         respond.send_reset(Reason::REFUSED_STREAM);
                     } else {
                         let _ = respond.send_response(Response::new(()), true);

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 
 use crate::timeline::now;
 

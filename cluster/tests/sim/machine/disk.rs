@@ -16,7 +16,7 @@ use bytes::Bytes;
 use gogate_cluster::storage::{
     DirectoryLock, Disk, Files, LogStore, OpenFile, StorageError, TemporaryDirectory,
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use super::{
     device::Device,
@@ -280,7 +280,7 @@ impl Disk for SimDisk {
             self.insert(path, Entry::Log(Arc::new(Mutex::new(LogFile::new(path.extension().is_some())))));
         }
         let Some(Entry::Log(file)) = self.entry(path) else { unreachable!("the log was just created") };
-        let device = Some(self.device.clone()).filter(|_| !path.starts_with(IN_MEMORY_DIR));
+        let device = (!path.starts_with(IN_MEMORY_DIR)).then(|| self.device.clone());
         let log = SimLog { file, device, events: self.events.clone(), _lock: lock };
         // Like the real log, sync any unsynced writes of a killed process when opening.
         log.barrier()?;

@@ -17,7 +17,7 @@ use gogate_cluster::{
         codec::{self, Batch, EntryRecord, LogPosition, PayloadRecord, VoteRecord},
     },
 };
-use rand::{Rng, rngs::SmallRng};
+use rand::{RngExt, rngs::SmallRng};
 
 use super::device::Device;
 use crate::{plan::enabled_bug, timeline};

@@ -15,7 +15,7 @@ use gogate_cluster::{
     platform::{self, Platform, Socket},
     storage,
 };
-use rand::{Rng, RngCore, rngs::SmallRng};
+use rand::{Rng, RngExt, rngs::SmallRng};
 use tokio::{
     runtime::{Builder, LocalOptions, LocalRuntime},
     time::{Instant, sleep, sleep_until},

@@ -16,7 +16,7 @@ use gogate_consumers::{
     Amounts, BatchDetails, CalendarStep, Catalog, Consumer, ConsumerChange, ConsumerUpdate, Credit, Hour,
     Period, PeriodUnit, PlanQuota, Receipt, Reporter, Statement, UsageReport,
 };
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::task::spawn_local;
 
 use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload};
@@ -81,7 +81,7 @@ async fn commit(client: &Client, change: ConsumerChange) -> Option<Receipt> {
 impl BillingWorkload {
     async fn run(self: Rc<Self>, mut client: Client) {
         let reporter = Reporter { node: client.cluster.node_id(), process: client.rng.random() };
-        for sequence in 1.. {
+        for sequence in 1..=u64::MAX {
             client.sleep_up_to(PAUSE_MAX).await;
             let (state, document_version) =
                 client.cluster.read(|state| (state.consumers().clone(), state.documents().current_version()));

@@ -11,7 +11,7 @@ use gogate_cluster::{
     Cluster,
     state::{LEASE, NodeId, WHOLE},
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::{task::spawn_local, time::Instant};
 
 use super::workload::{Client, SimulationView, Workload};

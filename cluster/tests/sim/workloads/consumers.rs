@@ -18,7 +18,7 @@ use gogate_cluster::{
 use gogate_consumers::{
     Catalog, Clock, ConsumerChange, ConsumerUpdate, Enforcer, Hour, Key, PartitionRule, PeriodUnit, Quota,
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::{
     task::spawn_local,
     time::{Instant, sleep},

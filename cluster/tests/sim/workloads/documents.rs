@@ -8,7 +8,7 @@ use gogate_cluster::state::{
     Version, VersionDescription, VersionSource,
 };
 use rand::{
-    Rng,
+    RngExt,
     distr::{Alphanumeric, SampleString},
 };
 use tokio::task::spawn_local;

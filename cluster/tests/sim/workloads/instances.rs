@@ -6,7 +6,7 @@
 use std::{cell::RefCell, collections::BTreeSet, rc::Rc, time::Duration};
 
 use gogate_cluster::state::{ChangeKind, Command, Heartbeat, Outcome};
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::spawn_local;
 
 use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload, registration};

@@ -13,7 +13,7 @@ use gogate_cluster::{
     ProposeError,
     state::{Command, NodeId, Outcome, State},
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::spawn_local;
 
 use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload};

@@ -21,7 +21,7 @@ use gogate_control::{
     },
     running_index::RunningIndex,
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::spawn_local;
 
 use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload};

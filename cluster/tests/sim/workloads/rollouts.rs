@@ -9,7 +9,7 @@ use gogate_cluster::state::{
     Cause, Command, Decision, NewDocument, Outcome, RecordWrite, RolloutStep, State, Table, Trial,
     TrialTerms, Verdict,
 };
-use rand::Rng;
+use rand::RngExt;
 use tokio::task::spawn_local;
 
 use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload};

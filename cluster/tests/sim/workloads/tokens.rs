@@ -16,7 +16,7 @@ use gogate_consumers::{
     Catalog, Enforcer, Hour, PartitionRule, Period, PeriodUnit, PricedTokens, Reporter, TokenEstimate,
     TokenLimits, TokenReservation, UsageTarget,
 };
-use rand::{Rng, seq::IndexedRandom};
+use rand::{RngExt, seq::IndexedRandom};
 use tokio::{
     task::spawn_local,
     time::{Instant, sleep},

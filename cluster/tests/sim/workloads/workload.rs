@@ -6,7 +6,7 @@ use gogate_cluster::{
     Cluster,
     state::{Registration, State},
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 use crate::{
     machine::{DiskEvent, Machine},

@@ -23,7 +23,8 @@ use gogate_cluster::{
 use gogate_control::resolver::Resolver;
 use rand::seq::{IndexedRandom, SliceRandom};
 use simple_dns::{
-    CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
+    CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, SimpleDnsError, TYPE,
+    header_buffer,
     rdata::{CNAME, OPT, RData, SOA, SRV},
 };
 use tokio::{
@@ -227,6 +228,17 @@ fn answer_records<'a>(name: &Name<'a>, kind: QTYPE, targets: &[HostPortWeight]) 
         .collect()
 }
 
+/// Parses a query. One with several questions is reduced to its header, so that it receives a format error as RFC 9619 requires.
+fn parse_query(bytes: &[u8]) -> Option<Packet<'_>> {
+    if header_buffer::has_flags(bytes, PacketFlag::RESPONSE).ok()? {
+        return None;
+    }
+    match Packet::parse(bytes) {
+        Err(SimpleDnsError::TooManyQuestions) => header_buffer::id(bytes).ok().map(Packet::new_query),
+        parsed => parsed.ok(),
+    }
+}
+
 /// Builds the SOA record for negative responses. Its TTL of 0 disables negative caching (RFC 2308).
 fn start_of_authority() -> ResourceRecord<'static> {
     let (mname, rname) = (owned_name("ns.consul"), owned_name("hostmaster.consul"));
@@ -317,14 +329,18 @@ impl ConsulDnsResponder {
 
     /// Builds the response to a DNS packet. Returns `None` if the packet is not a valid query.
     async fn respond(&self, query: &[u8], client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
-        let query = Packet::parse(query).ok().filter(|query| !query.has_flags(PacketFlag::RESPONSE))?;
+        let query = parse_query(query)?;
         let mut response = Packet::new_reply(query.id());
         *response.opcode_mut() = query.opcode();
         if query.has_flags(PacketFlag::RECURSION_DESIRED) {
             response.set_flags(PacketFlag::RECURSION_DESIRED);
         }
-        *response.opt_mut() =
-            query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: QUERY_BYTES_MAX, version: 0 });
+        *response.opt_mut() = query.opt().map(|_| OPT {
+            opt_codes: Vec::new(),
+            udp_packet_size: QUERY_BYTES_MAX,
+            version: 0,
+            flags: 0,
+        });
         let [question] = &query.questions[..] else {
             *response.rcode_mut() = RCODE::FormatError;
             return response.build_bytes_vec().ok();

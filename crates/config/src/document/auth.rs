@@ -215,8 +215,8 @@ pub fn sha256_hash(text: &str) -> Option<[u8; 32]> {
         return None;
     }
     let mut hash = [0; 32];
-    for (byte, pair) in hash.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = hex_byte(pair[0], pair[1])?;
+    for (byte, &[high, low]) in hash.iter_mut().zip(digits.as_chunks().0) {
+        *byte = hex_byte(high, low)?;
     }
     Some(hash)
 }

@@ -110,7 +110,7 @@ impl PackedHistory {
                 .map(|(number, count)| (number - std::mem::replace(&mut previous, *number), *count))
                 .collect::<Vec<(u32, u64)>>()
         });
-        Self(postcard::to_stdvec(&lists).expect("serializing numbers into a Vec cannot fail").into())
+        Self(postcard::to_vec(&lists).expect("serializing numbers into a Vec cannot fail").into())
     }
 
     fn unpack(&self) -> History {

@@ -101,7 +101,7 @@ impl Claim {
             let grant = |granted| {
                 (is_small || (is_possible && granted + bytes <= free)).then_some(granted + claim.bytes)
             };
-            let Err(granted) = GRANTED_BYTES.fetch_update(Relaxed, Relaxed, grant) else {
+            let Err(granted) = GRANTED_BYTES.try_update(Relaxed, Relaxed, grant) else {
                 claim.is_granted = true;
                 return Ok(claim);
             };

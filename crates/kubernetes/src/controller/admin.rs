@@ -13,7 +13,7 @@ use std::{
 
 use gogate_client::{
     Call, Client, Error, encode,
-    rustls::{ClientConfig, RootCertStore},
+    rustls::{ClientConfig, RootCertStore, crypto::aws_lc_rs},
 };
 use gogate_config::{
     pem,
@@ -328,5 +328,8 @@ fn tls_config(ca_file: &Path) -> Result<ClientConfig, String> {
         .map_err(|(problem, _)| format!("{}: {problem}", ca_file.display()))?;
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates);
-    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+    let builder = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }

@@ -510,7 +510,7 @@ mod tests {
 
     use gogate_config::spec::{ListenerSpec, RouteSpec};
     use kube::core::ObjectMeta;
-    use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+    use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
     use super::*;
     use crate::{

@@ -149,7 +149,7 @@ fn route_changes<'a>(old: &[&'a RouteSpec], new: &[&'a RouteSpec]) -> Option<Rou
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
 

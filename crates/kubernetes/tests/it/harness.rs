@@ -130,7 +130,7 @@ pub fn rank_for_path(conditions: &Value, path: &str) -> Option<(Option<u64>, (us
         exclusions.any(|excluded| !has_other_conditions(excluded) && rank_for_path(excluded, path).is_some());
     let own_rank = specificity.map(|own| if conditions["path_regex"].is_null() { own } else { 0 })?;
     let rank = own_rank.max(conditions["path_rank"].as_u64().unwrap_or(0) as usize);
-    Some((conditions["priority"].as_u64(), (rank, specificity?))).filter(|_| !is_excluded)
+    (!is_excluded).then_some((conditions["priority"].as_u64(), (rank, specificity?)))
 }
 
 /// Returns whether a `match` needs more than a plain GET request.

@@ -9,7 +9,7 @@ use gogate_kubernetes::{
     resources::Kind,
     translate::Translator,
 };
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 
 use super::fixture::cluster;

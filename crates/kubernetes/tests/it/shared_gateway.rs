@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use gogate_kubernetes::resources::Kind;
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, is_match, is_named_after, rank_for_path, seeds};
@@ -420,7 +420,7 @@ fn each_namespace_serves_its_share_of_a_host_with_the_same_rules_as_when_it_is_a
         let (mut shared, mut random) = (shared_gateway(), StdRng::seed_from_u64(seed));
         let mut alone = ["shop", "rival", "third"].map(|namespace| (namespace, shared_gateway()));
         // A few matches make it likely that a namespace repeats one with other conditions.
-        let matches: Vec<_> = matches.choose_multiple(&mut random, 5).collect();
+        let matches: Vec<_> = matches.sample(&mut random, 5).collect();
         for n in 0..5 {
             let (namespace, own) = &mut alone[if n == 0 { 0 } else { random.random_range(0..3) }];
             let mut random_rule = || {

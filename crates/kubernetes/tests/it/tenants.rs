@@ -1,7 +1,7 @@
 //! One namespace's objects and mistakes must not affect another namespace.
 
 use gogate_kubernetes::{resources::Kind, settings::ExternalNames, translate::Translation};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 
 use crate::{

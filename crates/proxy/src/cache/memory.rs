@@ -70,7 +70,7 @@ impl CacheMemory {
             return None;
         }
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.limit);
-        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Reservation { memory: Arc::clone(self), node: memory::Reservation::new(Kind::Cache, bytes) })
     }
 

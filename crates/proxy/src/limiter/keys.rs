@@ -322,7 +322,7 @@ impl AdmissionCounts {
             let index = ((key >> 32) as usize + probe) % KEYS_PER_USAGE_REPORT_MAX;
             let (stored, requests) = &self.slots[index];
             let taken =
-                stored.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |old| (old == 0).then_some(key));
+                stored.try_update(Ordering::Relaxed, Ordering::Relaxed, |old| (old == 0).then_some(key));
             if taken.is_ok() || taken == Err(key) {
                 requests.fetch_add(1, Ordering::Relaxed);
                 return;

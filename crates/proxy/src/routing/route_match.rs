@@ -411,7 +411,7 @@ impl PathRegexes {
     /// precedence of its first occurrence.
     fn regex_candidates(&mut self, text: &str) -> &mut CandidateRoutes {
         let Self { texts, positions, candidates, .. } = self;
-        let position = *positions.entry_ref(text).or_insert_with(|| {
+        let position = *positions.entry(text.into()).or_insert_with(|| {
             texts.push(text.into());
             candidates.push(CandidateRoutes::default());
             texts.len() - 1

@@ -85,7 +85,7 @@ impl Load {
 
     /// Adds a request, unless `limit` requests are in flight.
     pub(super) fn try_add_request(&self, limit: u32) -> bool {
-        self.counter().fetch_update(SeqCst, SeqCst, |count| (count < limit).then(|| count + 1)).is_ok()
+        self.counter().try_update(SeqCst, SeqCst, |count| (count < limit).then(|| count + 1)).is_ok()
     }
 
     pub(super) fn remove_requests(&self, count: u32) {
@@ -154,9 +154,8 @@ impl SlowStart {
             (Some(_), true) => (since == UNAVAILABLE).then_some(now_ms.max(WARM + 1)),
         };
         // An error means that there is nothing to change.
-        let _ = self
-            .up_since_ms
-            .fetch_update(Relaxed, Relaxed, |since| next(since).filter(|next| *next != since));
+        let _ =
+            self.up_since_ms.try_update(Relaxed, Relaxed, |since| next(since).filter(|next| *next != since));
     }
 
     /// Returns whether the endpoint takes this request. The fraction of requests that it takes grows linearly over `duration`.

@@ -101,7 +101,7 @@ impl OutageState {
                     .to_bits(),
             )
         };
-        let (Ok(before) | Err(before)) = self.word.fetch_update(AcqRel, Acquire, next);
+        let (Ok(before) | Err(before)) = self.word.try_update(AcqRel, Acquire, next);
         CurrentOutage::from_bits(before, now_ms).is_none_or(|before| before.kind != kind)
     }
 
@@ -152,7 +152,7 @@ impl OutageState {
 
     #[inline]
     fn end_if(&self, is_over: impl Fn(u64) -> bool) -> bool {
-        self.word.fetch_update(AcqRel, Acquire, |word| (word != 0 && is_over(word & 3)).then_some(0)).is_ok()
+        self.word.try_update(AcqRel, Acquire, |word| (word != 0 && is_over(word & 3)).then_some(0)).is_ok()
     }
 }
 

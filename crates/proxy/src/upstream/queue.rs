@@ -141,7 +141,7 @@ impl WaitQueue {
     /// Returns whether a held request may attempt to connect now, which is the case once per [`ATTEMPT_INTERVAL_MS`].
     pub(super) fn claim_attempt(&self, now_ms: u64) -> bool {
         let next = |due_ms| (due_ms <= now_ms).then_some(now_ms + ATTEMPT_INTERVAL_MS);
-        self.next_attempt_ms.fetch_update(Relaxed, Relaxed, next).is_ok()
+        self.next_attempt_ms.try_update(Relaxed, Relaxed, next).is_ok()
     }
 
     fn wake(&self, wanted: &Wanted, request: oneshot::Sender<Wakeup>, wakeup: Wakeup) {

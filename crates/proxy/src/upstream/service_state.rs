@@ -35,7 +35,7 @@ impl ServiceState {
     #[cold]
     pub(super) fn request_early_probes(&self, endpoints: usize, now_ms: u64) {
         let next = |due_ms| (now_ms >= due_ms).then_some(now_ms + EARLY_PROBE_PAUSE_MS * endpoints as u64);
-        if self.next_probes_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+        if self.next_probes_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
             self.probes_wanted.notify_waiters();
         }
     }

@@ -35,7 +35,7 @@ impl SlidingWindowCounter {
     /// Counts an event. Any thread may call this.
     pub(super) fn add(&self, bucket: Bucket) {
         // The update cannot fail, because the closure always returns a value.
-        let _ = self.word(bucket).fetch_update(AcqRel, Acquire, |word| Some(bucket.increment(word)));
+        let _ = self.word(bucket).try_update(AcqRel, Acquire, |word| Some(bucket.increment(word)));
     }
 
     /// Counts an event more cheaply than [`Self::add`], for a counter that only one thread writes.

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::{
 use crate::{
     admin::certificates::{Authority, add_node_settings, configure_peer_secret},
     authentication::keys_and_passwords::replace_file,
-    harness::{TestCluster, eventually, upstream::Gateway},
+    harness::{TestCluster, eventually, tls_client_builder_for, upstream::Gateway},
     https::tls::{TlsFixture, TlsPeer, connect, get},
 };
 
@@ -98,7 +98,7 @@ fn a_tls_1_2_session_with_a_client_certificate_does_not_resume_by_its_id() {
     for (keys, expected) in
         [(String::new(), HandshakeKind::Resumed), (requiring(&site.ca.file()), HandshakeKind::Full)]
     {
-        let mut config = ClientConfig::builder_with_protocol_versions(&[&TLS12])
+        let mut config = tls_client_builder_for(&[&TLS12])
             .with_root_certificates(site.roots())
             .with_client_cert_resolver(Arc::clone(&current.client_auth_cert_resolver));
         config.resumption = Resumption::default().tls12_resumption(Tls12Resumption::SessionIdOnly);

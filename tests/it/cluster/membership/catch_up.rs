@@ -73,7 +73,7 @@ fn start_relay(target: String, allowance: Arc<AtomicUsize>) -> SocketAddr {
                 let mut buffer = [0; 16 << 10];
                 while let Ok(count @ 1..) = near.read(&mut buffer) {
                     let spend = |left: usize| Some(left.saturating_sub(count));
-                    let left = allowance.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend).unwrap();
+                    let left = allowance.try_update(Ordering::SeqCst, Ordering::SeqCst, spend).unwrap();
                     if left < count || far.write_all(&buffer[..count]).is_err() {
                         break;
                     }

@@ -12,7 +12,7 @@ use gogate::{
     },
     control::certificates::{Attempt, AttemptOutcome, Environment},
 };
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

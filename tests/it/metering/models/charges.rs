@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, io::BufRead, sync::mpsc};
 
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Value, json};
 
 use super::{CHAT, TIMEOUT, start_cluster, usage};

@@ -105,7 +105,7 @@ impl UsageExport {
             match self.format {
                 ExportFormat::Csv(layout) => chunk.extend(self.csv_rows(layout, usage).bytes()),
                 ExportFormat::Json if is_first && chunk.is_empty() => chunk.extend(json_bytes(usage)),
-                ExportFormat::Json => chunk.extend([b','].into_iter().chain(json_bytes(usage))),
+                ExportFormat::Json => chunk.extend(std::iter::once(b',').chain(json_bytes(usage))),
             }
         }
         chunk.into()

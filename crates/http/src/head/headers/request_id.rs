@@ -107,8 +107,8 @@ fn hex(value: u64) -> [u8; 16] {
         pairs
     };
     let mut text = [0; 16];
-    for (pair, byte) in text.chunks_exact_mut(2).zip(value.to_be_bytes()) {
-        pair.copy_from_slice(&HEX_DIGIT_PAIRS[usize::from(byte)]);
+    for (pair, byte) in text.as_chunks_mut().0.iter_mut().zip(value.to_be_bytes()) {
+        *pair = HEX_DIGIT_PAIRS[usize::from(byte)];
     }
     text
 }

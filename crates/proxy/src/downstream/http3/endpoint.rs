@@ -141,6 +141,10 @@ impl Endpoint {
         let ecn = ecn.and_then(|ecn| EcnCodepoint::from_bits(ecn as u8));
         let datagrams =
             quinn_udp::Transmit { destination, ecn, contents: &bytes[..size], segment_size, src_ip };
-        self.socket_state.send((&self.socket).into(), &datagrams)
+        match self.socket_state.try_send((&self.socket).into(), &datagrams) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
+            // QUIC treats any other failure as a lost packet. A probe for the path's MTU is expected to fail in this way.
+            _ => Ok(()),
+        }
     }
 }

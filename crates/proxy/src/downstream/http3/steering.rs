@@ -152,7 +152,7 @@ impl Forwarder {
         }
         let Some(owner) = owner else { return false };
         let batch = self.batches.entry(owner).or_default();
-        if postcard::to_io(datagram, &mut *batch).is_ok() && batch.len() >= BATCH_BYTES {
+        if postcard::to_extend(datagram, batch).is_ok() && batch.len() >= BATCH_BYTES {
             self.flush();
         }
         true
@@ -168,7 +168,7 @@ impl Forwarder {
         owner
             .into_iter()
             .chain(successors)
-            .any(|owner| postcard::to_stdvec(datagram).is_ok_and(|batch| self.send(owner, &batch)))
+            .any(|owner| postcard::to_vec(datagram).is_ok_and(|batch| self.send(owner, &batch)))
     }
 
     pub(super) fn flush(&mut self) {

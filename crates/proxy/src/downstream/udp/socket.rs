@@ -96,12 +96,12 @@ impl ListenerSocket {
         let mut buffers = buffers.0.borrow_mut();
         let mut messages = [RecvMeta::default(); BATCH_MESSAGES];
         let count = buffers.edit(|bytes| {
-            let mut chunks = bytes.chunks_exact_mut(MESSAGE_BYTES);
+            let mut chunks = bytes.as_chunks_mut::<MESSAGE_BYTES>().0.iter_mut().map(|chunk| &mut chunk[..]);
             let mut slices: [_; BATCH_MESSAGES] =
                 std::array::from_fn(|_| IoSliceMut::new(chunks.next().unwrap_or_default()));
             self.state.recv(socket.into(), &mut slices, &mut messages)
         })?;
-        for (message, bytes) in messages[..count].iter().zip(buffers.chunks_exact(MESSAGE_BYTES)) {
+        for (message, bytes) in messages[..count].iter().zip(buffers.as_chunks::<MESSAGE_BYTES>().0) {
             let path = ClientPath { client: message.addr, local_ip: message.dst_ip };
             if message.len == 0 {
                 handle(path, &[]);

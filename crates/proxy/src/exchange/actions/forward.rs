@@ -582,20 +582,18 @@ impl<'a> RetryState<'a> {
     /// Schedules a retry under the route's `retries` and returns the backoff, or `None` if no retry is
     /// allowed.
     fn schedule_retry(&mut self, selected: &SelectedEndpoint, reason: RetryReason) -> Option<Duration> {
-        let pause = match self.options.retries {
-            None => return None,
-            Some(retries) => {
-                if self.retries >= retries.attempts || !reason.is_in(retries.on) {
-                    return None;
-                }
-                let now = Instant::now();
-                let pause = retry::backoff_delay(retries, self.retries, self.client.worker.random());
-                let in_time = self.until.is_none_or(|until| now + pause < until);
-                let (budget, minimum) =
-                    (self.upstream.plan.traffic.retry_budget(), self.upstream.plan.service.pool.min_retries);
-                (in_time && budget.try_spend_retry(retries.budget_percent, minimum, now)).then_some(pause)?
-            }
-        };
+        let retries = self.options.retries?;
+        if self.retries >= retries.attempts || !reason.is_in(retries.on) {
+            return None;
+        }
+        let now = Instant::now();
+        let pause = retry::backoff_delay(retries, self.retries, self.client.worker.random());
+        let in_time = self.until.is_none_or(|until| now + pause < until);
+        let (budget, minimum) =
+            (self.upstream.plan.traffic.retry_budget(), self.upstream.plan.service.pool.min_retries);
+        if !in_time || !budget.try_spend_retry(retries.budget_percent, minimum, now) {
+            return None;
+        }
         self.retries += 1;
         self.tried.push(selected.id());
         self.reason = Some(reason);

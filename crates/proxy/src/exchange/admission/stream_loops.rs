@@ -63,7 +63,7 @@ impl OpenHellos {
             false => Some(hash + 1),
         };
         counter(&self.counters, hash)
-            .fetch_update(Relaxed, Relaxed, add)
+            .try_update(Relaxed, Relaxed, add)
             .map_err(|_| ProxyError::LoopDetected)?;
         Ok(OpenHello { counters: Arc::clone(&self.counters), hash })
     }
@@ -73,7 +73,7 @@ impl Drop for OpenHello {
     fn drop(&mut self) {
         let remove = |word: u64| (word & !COUNT_MASK == self.hash && word & COUNT_MASK > 0).then(|| word - 1);
         // An error means that another ClientHello has taken the counter.
-        let _ = counter(&self.counters, self.hash).fetch_update(Relaxed, Relaxed, remove);
+        let _ = counter(&self.counters, self.hash).try_update(Relaxed, Relaxed, remove);
     }
 }
 

@@ -64,6 +64,10 @@ impl<'a> Stage<'a> for Authentication<'a> {
 }
 
 impl Authentication<'_> {
+    #[expect(
+        clippy::result_large_err,
+        reason = "the future is boxed, and a boxed error would need another allocation"
+    )]
     async fn authenticate(&self, exchange: &mut Exchange<'_>) -> Result<(), AuthFailure<AuthResponseBody>> {
         let (client, view, until) = (exchange.client, exchange.view, exchange.request.until);
         let reader = self

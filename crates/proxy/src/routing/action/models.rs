@@ -102,10 +102,7 @@ impl ModelTarget {
         (is_paused || pause.silences.load(Ordering::Relaxed) >= SILENCES_MAX)
             && pause.account.load(Ordering::Relaxed) == account_hash(service)
             && (is_paused
-                || pause
-                    .next_trial_ms
-                    .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_trial)
-                    .is_err())
+                || pause.next_trial_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, take_trial).is_err())
     }
 
     /// Returns the pause, which is reset if it was recorded for another account.

@@ -10,7 +10,7 @@ use gogate_config::{
     tokens::PartGrant,
 };
 use http::{HeaderMap, Method};
-use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde_json::{Map, Value, json};
 
 use crate::routing::{
