@@ -498,10 +498,10 @@ impl Client {
     fn build_request(&self, node: &str, call: &Call) -> http::Result<Request<Full<Bytes>>> {
         let mut request = Request::builder().method(&call.method).uri(&call.path).header(header::HOST, node);
         for (name, value) in &call.headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         if let Some(Token(token)) = &self.token {
-            request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
+            request = request.header(header::AUTHORIZATION, format!("Bearer {token}").into_bytes());
         }
         request.body(Full::new(call.body.clone()))
     }

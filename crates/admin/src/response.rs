@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::header_text::utf8_header_value;
 use http::{HeaderName, HeaderValue, StatusCode, header};
 use http_body::{Frame, SizeHint};
 use http_body_util::{Full, combinators::UnsyncBoxBody};
@@ -124,7 +125,7 @@ pub(crate) fn with_index_header(mut response: Response, index: u64) -> Response 
 pub(crate) fn with_warning(mut response: Response, warning: Option<String>) -> Response {
     if let Some(warning) = warning {
         tracing::warn!("{warning}");
-        if let Ok(value) = HeaderValue::try_from(warning) {
+        if let Ok(value) = utf8_header_value(warning) {
             response.headers_mut().append(WARNING_HEADER, value);
         }
     }
@@ -134,7 +135,7 @@ pub(crate) fn with_warning(mut response: Response, warning: Option<String>) -> R
 /// Adds the names of the nodes that did not confirm a change, if there are any.
 pub(crate) fn with_unreached_header(mut response: Response, nodes: &[String]) -> Response {
     if !nodes.is_empty()
-        && let Ok(names) = HeaderValue::try_from(nodes.join(", "))
+        && let Ok(names) = utf8_header_value(nodes.join(", "))
     {
         response.headers_mut().insert(UNREACHED_HEADER, names);
     }

@@ -9,8 +9,9 @@ mod grpc_standard;
 pub mod openapi;
 mod slot;
 
+use gogate_config::header_text::utf8_header_value;
 use gogate_telemetry::metrics;
-use http::{HeaderValue, Method, Request, StatusCode, Version, header, request::Parts};
+use http::{Method, Request, StatusCode, Version, header, request::Parts};
 use hyper::body::Incoming;
 
 use self::{grpc_calls::GrpcCall, grpc_standard::StandardCall};
@@ -41,7 +42,7 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> Response {
     let (mut head, body) = request.into_parts();
-    if let Some(Ok(host)) = head.uri.authority().map(|host| HeaderValue::from_str(host.as_str())) {
+    if let Some(Ok(host)) = head.uri.authority().map(|host| utf8_header_value(host.as_str())) {
         // Use the URI's authority as the host. HTTP/2 sends the host there (RFC 9113, section 8.3.1), and in
         // HTTP/1.1 an absolute target overrides `Host` (RFC 9112, section 3.2.2).
         head.headers.insert(header::HOST, host);

@@ -19,6 +19,8 @@ pub mod certificates;
 pub mod check;
 pub mod docker;
 pub mod document;
+#[doc(hidden)]
+pub mod header_text;
 pub mod incremental;
 #[doc(hidden)]
 pub mod interruption;
@@ -39,6 +41,8 @@ pub mod spec;
 pub mod traefik_expression;
 pub mod url_path;
 pub mod variables;
+#[doc(hidden)]
+pub mod weak_cache;
 pub mod yaml;
 
 mod access_layout;
@@ -77,7 +81,6 @@ mod tls_bypasses;
 mod token_removal;
 pub mod tokens;
 mod value_regex;
-mod weak_cache;
 
 use table::Table;
 

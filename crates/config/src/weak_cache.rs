@@ -14,18 +14,19 @@ use crate::{interruption::checkpoint, sha256::sha256};
 const BYTES_PER_VALUE: usize = 128 << 10;
 
 /// The SHA-256 hash of the texts from which a value is built.
-pub(crate) type SourceHash = [u8; 32];
+pub type SourceHash = [u8; 32];
 
 /// A cache that finds a value only while something else holds it, so it never retains a private key or an unused regex.
-pub(crate) struct WeakCache<T>(Mutex<CacheEntries<T>>);
+pub struct WeakCache<T: ?Sized>(Mutex<CacheEntries<T>>);
 
-struct CacheEntries<T> {
+struct CacheEntries<T: ?Sized> {
     by_source: BTreeMap<SourceHash, Weak<T>>,
     /// The size at which the entries of dropped values are removed.
     prune_at: usize,
 }
 
-pub(crate) fn source_hash<'a>(texts: impl IntoIterator<Item = &'a str>) -> SourceHash {
+/// Returns the key of the value that is built from `texts`.
+pub fn source_hash<'a>(texts: impl IntoIterator<Item = &'a str>) -> SourceHash {
     let mut bytes = Vec::new();
     for text in texts {
         bytes.extend_from_slice(text.as_bytes());
@@ -35,22 +36,24 @@ pub(crate) fn source_hash<'a>(texts: impl IntoIterator<Item = &'a str>) -> Sourc
     sha256(bytes)
 }
 
-impl<T> WeakCache<T> {
-    pub(crate) const fn new() -> Self {
+impl<T: ?Sized> WeakCache<T> {
+    /// Creates an empty cache.
+    #[expect(clippy::new_without_default, reason = "every cache is a static")]
+    pub const fn new() -> Self {
         Self(Mutex::new(CacheEntries { by_source: BTreeMap::new(), prune_at: 0 }))
     }
 
     /// Returns the cached value, or calls `build` without holding the lock. Errors are not cached.
-    pub(crate) fn get_or_build<E>(
+    pub fn get_or_build<V: Into<Arc<T>>, E>(
         &self,
         source: SourceHash,
-        build: impl FnOnce() -> Result<T, E>,
+        build: impl FnOnce() -> Result<V, E>,
     ) -> Result<Arc<T>, E> {
         if let Some(cached) = self.0.lock().by_source.get(&source).and_then(Weak::upgrade) {
             return Ok(cached);
         }
         checkpoint(BYTES_PER_VALUE);
-        let value = Arc::new(build()?);
+        let value = build()?.into();
         let mut entries = self.0.lock();
         if entries.by_source.len() >= entries.prune_at {
             entries.by_source.retain(|_, value| value.strong_count() > 0);

@@ -35,7 +35,7 @@ fn generate_certificate(
     extensions: Vec<CustomExtension>,
 ) -> Result<Arc<CertifiedKey>, String> {
     let failed = |error: &dyn std::fmt::Display| format!("cannot make a self-signed certificate: {error}");
-    let key = KeyPair::generate().map_err(|error| failed(&error))?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|error| failed(&error))?;
     let mut params = CertificateParams::new(domains).map_err(|error| failed(&error))?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);

@@ -2,19 +2,13 @@
 //!
 //! A listener has a configuration for each certificate of its server names, and a bundle of CAs can be much larger than a certificate.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+use std::sync::Arc;
+
+use gogate_config::{
+    Refusal,
+    weak_cache::{WeakCache, source_hash},
 };
-
-use gogate_config::{Refusal, sha256};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-
-/// The hash of a CA file's text, and whether a client certificate is required.
-type VerifierKey = ([u8; 32], bool);
-
-/// The verifiers that configurations use. The unused ones are removed when another one is added.
-static VERIFIERS: Mutex<BTreeMap<VerifierKey, Weak<dyn ClientCertVerifier>>> = Mutex::new(BTreeMap::new());
 
 /// Returns the verifier that is already in use for these settings, or else the one that `build` returns.
 pub(super) fn shared_verifier(
@@ -22,16 +16,8 @@ pub(super) fn shared_verifier(
     is_required: bool,
     build: impl FnOnce() -> Result<Arc<dyn ClientCertVerifier>, Refusal>,
 ) -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
-    let key = (sha256(cas.as_bytes()), is_required);
-    let lock = || VERIFIERS.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(verifier) = lock().get(&key).and_then(Weak::upgrade) {
-        return Ok(verifier);
-    }
-    let verifier = build()?;
-    let mut verifiers = lock();
-    verifiers.retain(|_, other| other.strong_count() > 0);
-    verifiers.insert(key, Arc::downgrade(&verifier));
-    Ok(verifier)
+    static VERIFIERS: WeakCache<dyn ClientCertVerifier> = WeakCache::new();
+    VERIFIERS.get_or_build(source_hash([cas, if is_required { "required" } else { "optional" }]), build)
 }
 
 #[cfg(test)]
@@ -55,6 +41,6 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &verifier(&ca, true)));
         assert!(!Arc::ptr_eq(&first, &verifier(&other_ca, true)));
         assert!(first.client_auth_mandatory() && !verifier(&ca, false).client_auth_mandatory());
-        assert_eq!(Arc::strong_count(&first), 1, "the map keeps no verifier alive");
+        assert_eq!(Arc::strong_count(&first), 1, "the cache keeps no verifier alive");
     }
 }

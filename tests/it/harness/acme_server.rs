@@ -95,7 +95,13 @@ impl AcmeServer {
         let mut root = CertificateParams::default();
         root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         root.distinguished_name.push(rcgen::DnType::CommonName, address.to_string());
-        let root = Arc::new(CertifiedIssuer::self_signed(root, KeyPair::generate().unwrap()).unwrap());
+        let root = Arc::new(
+            CertifiedIssuer::self_signed(
+                root,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            )
+            .unwrap(),
+        );
         let shared = state.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten().take_while(|_| !shared.lock().unwrap().has_ended) {
@@ -325,7 +331,9 @@ impl CaState {
         let (mut domains, mut start) = (self.orders[order].domains.clone(), 0);
         match self.misissuance {
             Some(Misissuance::OtherKey) => {
-                key = CsrPublicKey(KeyPair::generate().unwrap().der_bytes().to_vec());
+                key = CsrPublicKey(
+                    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().der_bytes().to_vec(),
+                );
             }
             Some(Misissuance::OtherDomain) => domains = vec!["other.example".into()],
             Some(Misissuance::MoreDomains) => domains.push("other.example".into()),

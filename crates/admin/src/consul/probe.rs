@@ -199,10 +199,10 @@ async fn probe_connection(
             for (name, value) in
                 defaults.into_iter().filter(|(name, _)| !headers.iter().any(|(own, _)| own == name.as_str()))
             {
-                request = request.header(name, value);
+                request = request.header(name, value.as_bytes());
             }
             for (name, value) in headers {
-                request = request.header(name, value);
+                request = request.header(name, value.as_bytes());
             }
             let request =
                 request.body(Full::new(Bytes::from(body.clone()))).map_err(|_| "the request is not valid")?;

@@ -35,7 +35,7 @@ use super::{
     service::{Service, check_service_reference},
     values::{EDITABLE_HEADER, NETWORK, PATH_PREFIX, parse_editable_header_name, parse_header_map},
 };
-use crate::collect::CollectBTree;
+use crate::{collect::CollectBTree, header_text::utf8_header_value};
 
 section! {
     /// The settings of a policy, as written in the gateway document.
@@ -627,7 +627,7 @@ fn parse_html_file_path(field: &Field<'_>) -> Option<PathBuf> {
 
 fn parse_media_type(field: &Field<'_>) -> Option<HeaderValue> {
     let text = field.text_as("a type such as text/html")?;
-    let value = HeaderValue::try_from(text).ok().filter(|_| text.contains('/'));
+    let value = utf8_header_value(text).ok().filter(|_| text.contains('/'));
     if value.is_none() {
         field.problem(format!("`{}` is no media type", shown(text)), Some("write text/html".into()));
     }
@@ -692,7 +692,7 @@ fn replacements_schema() -> Value {
 
 fn parse_header_value_replacement(field: &Field<'_>) -> Option<String> {
     let text = field.possibly_empty_text("a part of a header field's value")?;
-    if HeaderValue::from_str(text).is_err() {
+    if utf8_header_value(text).is_err() {
         field.problem("cannot be in the value of a header field", None);
     }
     Some(text.to_owned())

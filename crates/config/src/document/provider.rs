@@ -12,6 +12,7 @@ use super::{
     auth::{Secret, read_sensitive_text},
     values::{EDITABLE_HEADER, PATH, is_valid_host_header},
 };
+use crate::header_text::utf8_header_value;
 
 section! {
     /// The settings under `provider`, as written in the gateway document.
@@ -51,7 +52,7 @@ impl Provider {
     #[must_use]
     pub fn new(key: Secret, header: HeaderName) -> Option<Self> {
         let scheme = if header == header::AUTHORIZATION { "Bearer " } else { "" };
-        let mut value = HeaderValue::try_from([scheme, &key.0].concat()).ok()?;
+        let mut value = utf8_header_value([scheme, &key.0].concat()).ok()?;
         value.set_sensitive(true);
         Some(Self { key, header, value, base_path: None, host: None, stream_options: true })
     }

@@ -10,6 +10,7 @@ use super::super::{
     kind::{FnParser, ValueParser, fn_parser, ok_or_report, path_schema, text_schema},
     problem::shown,
 };
+use crate::header_text::utf8_header_value;
 
 /// Framing, addressing and hop-by-hop headers, which only the gateway may set.
 const RESERVED_HEADERS: [HeaderName; 12] = [
@@ -57,7 +58,7 @@ pub(super) const HOST_HEADER: FnParser<HeaderValue> = fn_parser(
             field.problem(format!("`{}` is not a host", shown(text)), Some(suggestion.into()));
             return None;
         }
-        HeaderValue::from_str(text).ok()
+        utf8_header_value(text).ok()
     },
     text_schema,
 );
@@ -130,7 +131,7 @@ pub(super) fn parse_header_map(
     for (name, field) in field.string_keyed_entries("a mapping from header fields to values")? {
         let Some(text) = field.text_as("the value of a header field") else { continue };
         let Some(name) = parse_editable_header_name(&field, name, exceptions) else { continue };
-        match HeaderValue::from_str(text) {
+        match utf8_header_value(text) {
             Ok(value) => fields.push((name, value)),
             Err(_) => field.problem(
                 // Do not quote the value, because it may be a credential and problems are logged.

@@ -2,12 +2,11 @@
 
 use std::{borrow::Cow, collections::HashMap};
 
-use http::HeaderValue;
-
 use super::slots::Slot;
 use crate::{
     document::{Secret, SecretReference, SecretReferences},
     given::child,
+    header_text::utf8_header_value,
     problem::{Problem, Report, shown},
     reference_syntax::{SECRET_OPENER, VARIABLE_OPENER, find_unescaped, secret_name, unescape},
     secret_file::SecretFile,
@@ -121,7 +120,7 @@ impl<'a> Resolver<'a> {
         self.resolved += usize::from(found.is_ok());
         let failure = match &found {
             Err(reason) => Some(reason.clone()),
-            Ok(Secret(value)) if position.slot.is_header() && HeaderValue::from_str(value).is_err() => {
+            Ok(Secret(value)) if position.slot.is_header() && utf8_header_value(value).is_err() => {
                 Some(format!("the secret `{name}` cannot be used in a header, because it has several lines"))
             }
             Ok(_) => self.rejected.get(&position.path).cloned(),

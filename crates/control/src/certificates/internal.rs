@@ -84,7 +84,10 @@ impl Authority {
         if let Some(authority) = Self::read(environment)? {
             return Ok(authority);
         }
-        let (name, key) = (format!("gogate internal CA {:08x}", rand::random::<u32>()), KeyPair::generate()?);
+        let (name, key) = (
+            format!("gogate internal CA {:08x}", rand::random::<u32>()),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        );
         let new = Self { root: root_params(&name).self_signed(&key)?.pem(), key: key.serialize_pem(), name };
         match environment.write(CA_SECRET_NAME, &new.encode(), 0).await {
             Ok(_) => Ok(new),

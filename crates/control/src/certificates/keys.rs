@@ -1,7 +1,7 @@
 //! Generates the private keys of certificates, and identifies their type.
 
 use gogate_config::{certificates::ValidatedCertificate, document::KeyType};
-use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384, PKCS_RSA_SHA256, RsaKeySize};
+use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ECDSA_P384_SHA384, PKCS_RSA_SHA256, RsaKeySize};
 use tokio::sync::Semaphore;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -11,7 +11,7 @@ pub(super) async fn generate(key_type: Option<KeyType>) -> Result<KeyPair, Order
     /// An RSA key takes up to seconds of CPU time, so only one is generated at a time.
     static RSA_GENERATION: Semaphore = Semaphore::const_new(1);
     let size = match key_type {
-        None | Some(KeyType::EcdsaP256) => return Ok(KeyPair::generate()?),
+        None | Some(KeyType::EcdsaP256) => return Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?),
         Some(KeyType::EcdsaP384) => return Ok(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?),
         Some(KeyType::Rsa2048) => RsaKeySize::_2048,
         Some(KeyType::Rsa4096) => RsaKeySize::_4096,
@@ -32,5 +32,18 @@ pub(super) fn type_of(certificate: &ValidatedCertificate) -> Option<KeyType> {
         2048 => Some(KeyType::Rsa2048),
         4096 => Some(KeyType::Rsa4096),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_default_key_uses_p256() {
+        for key_type in [None, Some(KeyType::EcdsaP256)] {
+            let algorithm = generate(key_type).await.ok().map(|key| key.algorithm());
+            assert_eq!(algorithm, Some(&PKCS_ECDSA_P256_SHA256));
+        }
     }
 }

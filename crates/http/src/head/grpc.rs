@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use gogate_config::header_text::utf8_header_value;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 
 use crate::{
@@ -68,7 +69,7 @@ pub fn set_timeout(headers: &mut HeaderMap, left: Duration) {
     let fits = |unit: &Duration| left.as_nanos() / unit.as_nanos() < 10_u128.pow(TIMEOUT_DIGITS_MAX as u32);
     let Some((name, unit)) = TIMEOUT_UNITS.iter().find(|(_, unit)| fits(unit)) else { return };
     let text = format!("{}{}", left.as_nanos() / unit.as_nanos(), char::from(*name));
-    if let Ok(value) = HeaderValue::try_from(text) {
+    if let Ok(value) = utf8_header_value(text) {
         headers.insert(GRPC_TIMEOUT, value);
     }
 }

@@ -4,7 +4,7 @@
 //! slash and has no backslash. Validation forbids path and query placeholders where a host could begin. A
 //! header value cannot contain a line break.
 
-use gogate_config::document::Part;
+use gogate_config::{document::Part, header_text::utf8_header_value};
 use http::{HeaderMap, HeaderValue, Uri};
 use percent_encoding::percent_encode_byte;
 
@@ -98,7 +98,8 @@ pub fn render_location(
     if location.starts_with("//") || location.starts_with("/\\") {
         location = format!("/{}", location.trim_start_matches(['/', '\\']));
     }
-    location.try_into().map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
+    utf8_header_value(location)
+        .map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
 }
 
 /// Returns whether the URL at the end of `location`, which may be a parameter's value, already has a path.

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use gogate_config::document::CredentialPlace;
+use gogate_config::{document::CredentialPlace, header_text::utf8_header_value};
 use gogate_http::{
     head::{
         cookie,
@@ -95,7 +95,7 @@ impl From<ProxyError> for Refusal {
 /// Builds a `WWW-Authenticate` value.
 pub(crate) fn www_authenticate_value(text: &str) -> HeaderValue {
     // The fallback is never used, because the configured realm contains only printable ASCII.
-    HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("Bearer"))
+    utf8_header_value(text).unwrap_or(HeaderValue::from_static("Bearer"))
 }
 
 /// Removes headers that only the gateway may set, including their underscore aliases.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use gogate_config::header_text::utf8_header_value;
 use gogate_http::head::range::parse_range;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
@@ -91,7 +92,7 @@ fn select_range(response: &mut Response<Bytes>, range: Range<usize>) {
         (StatusCode::PARTIAL_CONTENT, format!("bytes {}-{}/{length}", range.start, range.end - 1))
     };
     *response.status_mut() = status;
-    if let Ok(text) = HeaderValue::try_from(text) {
+    if let Ok(text) = utf8_header_value(text) {
         response.headers_mut().insert(header::CONTENT_RANGE, text);
     }
 }

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use gogate_config::header_text::utf8_header_value;
 use gogate_http::{
     head::grpc,
     worker::{
@@ -89,7 +90,7 @@ impl Extension {
             name: name.into(),
             service: service.to_owned(),
             upstream,
-            authority: HeaderValue::try_from(host).unwrap_or(HeaderValue::from_static("extension")),
+            authority: utf8_header_value(host).unwrap_or(HeaderValue::from_static("extension")),
             timeout,
             fails_open,
             message_bytes_max: MESSAGE_BYTES_MAX,

@@ -1,5 +1,6 @@
 //! Expresses an extension's own response as the status of a gRPC call.
 
+use gogate_config::header_text::utf8_header_value;
 use gogate_http::head::grpc;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
@@ -17,7 +18,7 @@ pub(crate) fn add_status(headers: &mut HeaderMap, status: StatusCode, body: &[u8
     let message = percent_encode(&body[..body.len().min(MESSAGE_BYTES_MAX)], MESSAGE_ESCAPES).to_string();
     // HTTP/2 forbids whitespace around a value.
     if !body.is_empty()
-        && let Ok(message) = HeaderValue::from_str(message.trim())
+        && let Ok(message) = utf8_header_value(message.trim())
     {
         headers.insert("grpc-message", message);
     }

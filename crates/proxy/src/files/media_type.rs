@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fs::File, os::unix::fs::FileExt};
 
+use gogate_config::header_text::utf8_header_value;
 use http::HeaderValue;
 
 const CHECKED_BYTES: usize = 32 << 10;
@@ -17,7 +18,9 @@ pub(super) fn for_path(
 ) -> HeaderValue {
     let extension =
         memchr::memrchr(b'.', path).map(|dot| path[dot + 1..].to_ascii_lowercase()).unwrap_or_default();
-    let own = str::from_utf8(&extension).ok().and_then(|extension| configured.get(extension)?.parse().ok());
+    let own = str::from_utf8(&extension)
+        .ok()
+        .and_then(|extension| utf8_header_value(configured.get(extension)?).ok());
     own.unwrap_or_else(|| {
         let declared = built_in(&extension);
         HeaderValue::from_static(

@@ -238,7 +238,7 @@ impl FileRequest<'_> {
         let location = format!("{start}{}{fragment}", query.unwrap_or_default());
         Response::builder()
             .status(status)
-            .header(header::LOCATION, location)
+            .header(header::LOCATION, location.into_bytes())
             .body(LocalBody::Full(Bytes::new()))
             .ok()
     }

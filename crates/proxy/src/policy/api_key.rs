@@ -8,6 +8,7 @@ use std::{borrow::Cow, sync::Arc};
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use gogate_config::{
     document::{self, ConsumerAccess, parse_api_key_lines},
+    header_text::utf8_header_value,
     sha256,
 };
 use gogate_consumers::Consumer;
@@ -206,7 +207,7 @@ fn parse_keys_file(text: &str) -> Result<ParsedContent<KeyIndex>, gogate_config:
 
 impl KeyIndex {
     fn new(keys: &[(String, [u8; 32])]) -> KeyIndex {
-        let value = |name: &String| HeaderValue::from_str(name).unwrap_or(HeaderValue::from_static(""));
+        let value = |name: &String| utf8_header_value(name).unwrap_or(HeaderValue::from_static(""));
         let mut names: Vec<_> = keys.iter().map(|(name, hash)| (*hash, value(name))).collect();
         names.sort_by_key(|(hash, _)| *hash);
         KeyIndex(names.into())

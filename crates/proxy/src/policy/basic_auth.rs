@@ -10,6 +10,7 @@ use base64::{
 };
 use gogate_config::{
     document,
+    header_text::utf8_header_value,
     password::{self, LineProblem, PasswordHash},
 };
 use gogate_http::worker::error::ProxyError;
@@ -100,7 +101,7 @@ impl BasicAuth {
         if !passwords.verify(&user, PasswordAttempt { hash, is_known, password }, client, verified).await? {
             return Err(wrong(WRONG_CREDENTIALS_MESSAGE));
         }
-        let user_header = HeaderValue::from_str(&user).map_err(|_| wrong(WRONG_CREDENTIALS_MESSAGE))?;
+        let user_header = utf8_header_value(&user).map_err(|_| wrong(WRONG_CREDENTIALS_MESSAGE))?;
         Ok(AuthGrant {
             basis: AuthGrantReason::Credential(VerifiedCredential {
                 text: text.into(),

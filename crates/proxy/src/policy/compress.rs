@@ -15,7 +15,10 @@ use std::{
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use gogate_config::document::{Coding, Compress};
+use gogate_config::{
+    document::{Coding, Compress},
+    header_text::utf8_header_value,
+};
 use gogate_http::{
     framing::bodiless,
     head::headers::is_event_stream,
@@ -149,7 +152,7 @@ pub(crate) fn restore_strong_etags(request: &mut HeaderMap) {
     let header::Entry::Occupied(mut field) = request.entry(header::IF_MATCH) else { return };
     for value in field.iter_mut() {
         let strong = value.to_str().map(|tags| tags.replace("W/\"", "\""));
-        if let Some(strong) = strong.ok().and_then(|tags| HeaderValue::from_str(&tags).ok()) {
+        if let Some(strong) = strong.ok().and_then(|tags| utf8_header_value(&tags).ok()) {
             *value = strong;
         }
     }

@@ -6,7 +6,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gogate_config::document::{Cors as Settings, Origin};
+use gogate_config::{
+    document::{Cors as Settings, Origin},
+    header_text::utf8_header_value,
+};
 use gogate_http::framing::local_body::LocalBody;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
@@ -144,7 +147,7 @@ fn origin_matches(allowed: &Origin, origin: &[u8]) -> bool {
 
 fn comma_separated<'a>(items: impl Iterator<Item = &'a str>) -> Option<HeaderValue> {
     let text = items.collect::<Vec<_>>().join(", ");
-    HeaderValue::try_from(text).ok().filter(|value| !value.is_empty())
+    utf8_header_value(text).ok().filter(|value| !value.is_empty())
 }
 
 #[cfg(test)]

@@ -6,7 +6,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use gogate_config::document::{self, CredentialPlace};
+use gogate_config::{
+    document::{self, CredentialPlace},
+    header_text::utf8_header_value,
+};
 use gogate_http::{
     head::{
         headers,
@@ -161,7 +164,7 @@ impl ForwardAuth {
         remove_reserved_headers(&mut headers, &[X_FORWARDED_METHOD, X_FORWARDED_URI]);
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
         for (name, value) in [(X_FORWARDED_METHOD, parts.method.as_str()), (X_FORWARDED_URI, target)] {
-            if let Ok(value) = HeaderValue::from_str(value) {
+            if let Ok(value) = utf8_header_value(value) {
                 headers.insert(name, value);
             }
         }
@@ -176,7 +179,7 @@ impl ForwardAuth {
             let url = format!("{}://{host}{target}", scheme(parts));
             let values = ORIGINAL_HEADERS.iter().zip([&url, target, parts.method.as_str(), target]);
             headers.extend(
-                values.filter_map(|(name, value)| Some((name.clone(), HeaderValue::from_str(value).ok()?))),
+                values.filter_map(|(name, value)| Some((name.clone(), utf8_header_value(value).ok()?))),
             );
         }
         if let Some(host) = &self.policy.host {

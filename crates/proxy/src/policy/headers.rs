@@ -9,10 +9,11 @@ use std::{
 
 use gogate_config::{
     document::{HeaderEdit, PolicyKind},
+    header_text::utf8_header_value,
     rewrite_regex,
 };
 use gogate_http::head::headers::remove_underscore_aliases_of;
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName};
 use regex::Regex;
 
 use crate::policy::step::{RequestStep, ResponseStep};
@@ -50,7 +51,7 @@ impl CompiledHeaderEdit {
             for value in field.iter_mut() {
                 let replaced =
                     std::str::from_utf8(value.as_bytes()).map(|text| regex.replace_all(text, with));
-                if let Some(replaced) = replaced.ok().and_then(|text| HeaderValue::from_str(&text).ok()) {
+                if let Some(replaced) = replaced.ok().and_then(|text| utf8_header_value(text).ok()) {
                     *value = replaced;
                 }
             }
@@ -113,6 +114,8 @@ pub(super) fn response_step(settings: &HeaderEdit) -> ResponseStep {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use gogate_config::document::ReplaceValue;
 
     use super::*;

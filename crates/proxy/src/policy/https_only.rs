@@ -1,6 +1,7 @@
 //! The `https_only` policy, which redirects plaintext requests to HTTPS.
 
 use bytes::Bytes;
+use gogate_config::header_text::utf8_header_value;
 use gogate_http::{
     framing::local_body::LocalBody,
     head::headers::{host_name, is_https},
@@ -21,7 +22,7 @@ pub(super) fn redirect_step() -> RequestStep {
 pub(crate) fn redirect_to_https(host: &str, port: Option<u16>, parts: &Parts) -> Response<Bytes> {
     let port = port.map(|port| format!(":{port}")).unwrap_or_default();
     let target = parts.uri.path_and_query().map(|target| target.as_str()).filter(|to| to.starts_with('/'));
-    let location = HeaderValue::try_from(format!("https://{host}{port}{}", target.unwrap_or("/")));
+    let location = utf8_header_value(format!("https://{host}{port}{}", target.unwrap_or("/")));
     let mut response = Response::new(Bytes::new());
     *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
     response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));

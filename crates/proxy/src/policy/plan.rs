@@ -5,10 +5,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use gogate_config::document::{Budget, OnPartition, Plan, QuotaPeriod};
+use gogate_config::{
+    document::{Budget, OnPartition, Plan, QuotaPeriod},
+    header_text::utf8_header_value,
+};
 use gogate_consumers::{Consumer, EnforcerView, PartitionRule, PeriodUnit, PlanQuota, Quota};
 use gogate_http::worker::error::ProxyError;
-use http::{HeaderMap, HeaderValue};
+use http::HeaderMap;
 
 use crate::{
     limiter::Limiter,
@@ -197,7 +200,7 @@ impl QuotaRules {
             let (mut amount_text, mut seconds_text) = (itoa::Buffer::new(), itoa::Buffer::new());
             let text =
                 ["\"", &*self.name, first, amount_text.format(amount), second, seconds_text.format(seconds)];
-            if let Ok(value) = HeaderValue::try_from(text.concat()) {
+            if let Ok(value) = utf8_header_value(text.concat()) {
                 headers.append(header, value);
             }
         }

@@ -15,6 +15,7 @@ use std::{
 
 use gogate_config::{
     document::{Budget, BudgetKey},
+    header_text::utf8_header_value,
     sha256_hex,
 };
 use gogate_http::{
@@ -190,7 +191,7 @@ impl RateLimit {
         let (remaining, wait) =
             (remaining.format(decision.remaining), wait.format(seconds_until_reset(decision)));
         // `concat` allocates the exact length, so the header value can take over the buffer.
-        if let Ok(value) = HeaderValue::try_from([&self.remaining, remaining, ";t=", wait].concat()) {
+        if let Ok(value) = utf8_header_value([&self.remaining, remaining, ";t=", wait].concat()) {
             headers.append(RATELIMIT, value);
         }
     }
@@ -211,7 +212,7 @@ fn ratelimit_policy_header(name: &str, budget: &Budget) -> HeaderValue {
     let text = format!("\"{name}\";q={}{window}", budget.rate);
     // The fallback is never used, because rate limit names contain only characters that are valid in a
     // header.
-    HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
+    utf8_header_value(text).unwrap_or(HeaderValue::from_static(""))
 }
 
 #[cfg(test)]

@@ -5,7 +5,10 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use gogate_config::document::{CredentialPlace, PolicyKind};
+use gogate_config::{
+    document::{CredentialPlace, PolicyKind},
+    header_text::utf8_header_value,
+};
 use gogate_http::head::{
     headers::remove_underscore_aliases_of,
     query::{decode_to_bytes, remove_parameters},
@@ -81,7 +84,7 @@ impl CredentialRedactor {
                 redacted.extend([if index == 0 { delimiter } else { "&" }, pair]);
             }
         }
-        Some(redacted.try_into().unwrap_or(HeaderValue::from_static("")))
+        Some(utf8_header_value(redacted).unwrap_or(HeaderValue::from_static("")))
     }
 
     pub(crate) fn is_credential_header(&self, name: &HeaderName) -> bool {

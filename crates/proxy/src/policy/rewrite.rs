@@ -7,7 +7,7 @@
 
 use std::{borrow::Cow, fmt::Write, sync::Arc};
 
-use gogate_config::{document::PolicyKind, rewrite_regex};
+use gogate_config::{document::PolicyKind, header_text::utf8_header_value, rewrite_regex};
 use gogate_http::{
     head::{
         headers::X_FORWARDED_PREFIX,
@@ -47,7 +47,7 @@ impl Rewrite {
                         .map(|regex| (regex, replace.with.clone()));
                 }
                 PolicyKind::StripPrefix(prefix) => {
-                    rewrite.strip = HeaderValue::from_str(prefix).ok().map(|value| (prefix.clone(), value));
+                    rewrite.strip = utf8_header_value(prefix).ok().map(|value| (prefix.clone(), value));
                 }
                 PolicyKind::AddPrefix(prefix) => rewrite.add = Some(prefix.clone()),
                 _ => {}

@@ -9,7 +9,10 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use gogate_config::document::{Document, Match, Route, Wanted};
+use gogate_config::{
+    document::{Document, Match, Route, Wanted},
+    header_text::utf8_header_value,
+};
 use gogate_http::worker::samples::RequestSample;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
@@ -185,7 +188,7 @@ impl<'a> Replay<'a> {
             |name: &String| Some((HeaderName::try_from(name).ok()?, HeaderValue::from_static("1")));
         let mut headers: HeaderMap = names.iter().filter_map(placeholder).collect();
         let pairs: Vec<String> = names.iter().map(|name| format!("{name}=1")).collect();
-        headers.extend(HeaderValue::try_from(pairs.join("; ")).map(|cookies| (header::COOKIE, cookies)));
+        headers.extend(utf8_header_value(pairs.join("; ")).map(|cookies| (header::COOKIE, cookies)));
         let (query, method) =
             (pairs.join("&"), Method::from_bytes(sample.method.as_bytes()).unwrap_or_default());
         let (host, path) = (&*sample.host, &*sample.path);

@@ -5,7 +5,7 @@
 
 use std::{rc::Rc, time::Duration};
 
-use gogate_config::document::Service;
+use gogate_config::{document::Service, header_text::utf8_header_value};
 use gogate_http::{
     head::{
         connection_login, grpc,
@@ -168,7 +168,7 @@ impl OutgoingRequest {
                 }
             }
             EncodedRequestHead::FastCgi(request, _) => {
-                if let Ok(host) = HeaderValue::from_str(host) {
+                if let Ok(host) = utf8_header_value(host) {
                     request.headers.insert(header::HOST, host);
                 }
             }

@@ -6,9 +6,12 @@
 
 use std::sync::Arc;
 
-use gogate_config::document::{SameSite, Secure, Sticky};
+use gogate_config::{
+    document::{SameSite, Secure, Sticky},
+    header_text::utf8_header_value,
+};
 use gogate_http::head::cookie;
-use http::{HeaderMap, HeaderValue, header::SET_COOKIE};
+use http::{HeaderMap, header::SET_COOKIE};
 
 use crate::upstream::plan::Upstream;
 
@@ -133,7 +136,7 @@ fn set_sticky_cookie(sticky: &Sticky, pins: &[u64], is_https: bool, headers: &mu
     };
     let secure = if is_secure { "; Secure" } else { "" };
     let cookie = format!("{name}={value}; Path=/{age}; HttpOnly; SameSite={same_site}{secure}");
-    if let Ok(cookie) = HeaderValue::try_from(cookie) {
+    if let Ok(cookie) = utf8_header_value(cookie) {
         headers.append(SET_COOKIE, cookie);
     }
 }

@@ -298,7 +298,8 @@ async fn an_unreadable_account_is_reported_and_not_replaced() {
 
 #[tokio::test(start_paused = true)]
 async fn a_certificate_and_an_account_in_the_encoding_of_0_3_0_are_kept() {
-    let (mut scenario, key) = (Scenario::new(""), rcgen::KeyPair::generate().unwrap());
+    let (mut scenario, key) =
+        (Scenario::new(""), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let mut params = rcgen::CertificateParams::new([DOMAIN.to_owned()]).unwrap();
     (params.not_before, params.not_after) = (date(START), date(START + 90 * DAY));
     let settings = sha256_hex(format!(

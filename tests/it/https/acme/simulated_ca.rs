@@ -300,7 +300,10 @@ fn sign(request: &CaRequest, fault: Option<Fault>, lifetime: i64) -> String {
     let mut params = CertificateParams::new([domain.to_owned()]).unwrap();
     (params.not_before, params.not_after) = (date(start), date(start + lifetime));
     params.use_authority_key_identifier_extension = true;
-    let issuer = Issuer::new(CertificateParams::default(), KeyPair::generate().unwrap());
+    let issuer = Issuer::new(
+        CertificateParams::default(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     params.signed_by(&CsrPublicKey(info.subject_pki.subject_public_key.data.to_vec()), &issuer).unwrap().pem()
 }
 

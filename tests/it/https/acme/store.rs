@@ -54,7 +54,8 @@ fn a_host_keeps_its_certificate_while_a_wildcard_is_not_issued() {
 
 #[test]
 fn a_wildcard_route_covers_its_hosts_and_an_expired_certificate_is_skipped() {
-    let (site, key) = (AcmeFixture::start(1), rcgen::KeyPair::generate().unwrap());
+    let (site, key) =
+        (AcmeFixture::start(1), rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let mut params = rcgen::CertificateParams::new([HOST.to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2001, 1, 1);
     let expired = json!({ "cert": params.self_signed(&key).unwrap().pem(), "key": key.serialize_pem() });

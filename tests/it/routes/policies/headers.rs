@@ -38,6 +38,19 @@ fn header_value_is_rewritten_by_regex() {
 }
 
 #[test]
+fn configured_header_values_may_have_characters_outside_ascii() {
+    let (gateway, _upstream) = gateway_with_policy(
+        "{ request_headers: { set: { X-City: Köln }, replace: { X-Street: { regex: ss, with: ß } } },
+           response_headers: { set: { X-City: Zürich } } }",
+        "",
+    );
+    let response = get_with_headers(&mut gateway.client(), "/", "X-Street: Strasse\r\n");
+    let seen = response.text();
+    assert!(seen.contains("x-city: Köln\n") && seen.contains("x-street: Straße\n"), "{seen}");
+    assert_eq!(response.field("x-city"), Some("Zürich"));
+}
+
+#[test]
 fn request_id_uses_the_configured_header() {
     let (gateway, _upstream) = gateway_with_policy("{ request_id: { header: X-Correlation-ID } }", "");
     let mut client = gateway.client();

@@ -10,8 +10,8 @@ use gogate_cluster::state::{
     CheckDefinition, CheckKind, CheckStatus, ConsulDetails, NewCheck, Probe, ProbeOptions, ProbeProtocol,
     ProbeTls, RedirectScope, Registration,
 };
-use gogate_config::{check_name, problem::shown, reach};
-use http::{HeaderName, HeaderValue, Method, Uri, header};
+use gogate_config::{check_name, header_text::utf8_header_value, problem::shown, reach};
+use http::{HeaderName, Method, Uri, header};
 use serde_json::{Map, Value};
 
 use super::{parameters::parse_go_duration, shapes::parse_status};
@@ -299,7 +299,7 @@ fn parse_http_probe(
             ));
         }
         for value in values.as_array().map_or(std::slice::from_ref(values), Vec::as_slice) {
-            let value = value.as_str().filter(|value| HeaderValue::from_str(value).is_ok());
+            let value = value.as_str().filter(|value| utf8_header_value(*value).is_ok());
             let value =
                 value.ok_or_else(|| invalid_field("Header", "must have a list of texts for each name"))?;
             if !framing.contains(&name) {

@@ -10,6 +10,7 @@ use gogate_cluster::{
     Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, RestoredUsage,
     state::{RestoreReport, State},
 };
+use gogate_config::header_text::utf8_header_value;
 use gogate_consumers::{Hour, Tally};
 use gogate_control::{backup, state_memory};
 use gogate_http::memory::Ceiling;
@@ -62,7 +63,7 @@ pub(crate) async fn backup(
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
-    if let Ok(disposition) = HeaderValue::try_from(format!("attachment; filename=\"{name}\"")) {
+    if let Ok(disposition) = utf8_header_value(format!("attachment; filename=\"{name}\"")) {
         headers.insert(header::CONTENT_DISPOSITION, disposition);
     }
     Ok(response)

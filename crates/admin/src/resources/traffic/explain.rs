@@ -7,10 +7,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_api as api;
-use gogate_config::{check, document::Document, problem::shown};
+use gogate_config::{check, document::Document, header_text::utf8_header_value, problem::shown};
 use gogate_control::document_memory;
 use gogate_proxy::{Explanation, RoutingTable};
-use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, request::Parts};
+use http::{HeaderName, Method, StatusCode, Uri, request::Parts};
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -129,7 +129,7 @@ fn request_from_query(query: &Query<'_>) -> Result<Parts, ApiError> {
         let header = header?;
         let read = header.split_once(':').and_then(|(name, value)| {
             let name = HeaderName::from_bytes(name.trim().as_bytes()).ok()?;
-            Some((name, HeaderValue::from_str(value.trim()).ok()?))
+            Some((name, utf8_header_value(value.trim()).ok()?))
         });
         let (name, value) = read.ok_or_else(|| {
             ApiError::Malformed("`header` must be NAME:VALUE, as in header=X-Beta:1".into())

@@ -6,7 +6,7 @@
 use std::{cmp::Reverse, time::Duration};
 
 use bytes::Bytes;
-use gogate_config::{document::OidcUrl, sha256_hex};
+use gogate_config::{document::OidcUrl, header_text::utf8_header_value, sha256_hex};
 use gogate_http::worker::{
     error::{LoginResponse, LoginStatus, ProxyError},
     html::prefers_html,
@@ -280,7 +280,7 @@ pub(super) fn response_headers(location: Option<String>, cookies: Vec<String>) -
     ];
     lines.extend(location.map(|url| (header::LOCATION, url)));
     lines.extend(cookies.into_iter().map(|cookie| (header::SET_COOKIE, cookie)));
-    lines.into_iter().filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?))).collect()
+    lines.into_iter().filter_map(|(name, value)| Some((name, utf8_header_value(value).ok()?))).collect()
 }
 
 pub(super) fn redirect(url: String, cookies: Vec<String>) -> Response<Bytes> {

@@ -2,7 +2,10 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
-use gogate_config::document::{BudgetKey, Document, Oidc, PolicyKind};
+use gogate_config::{
+    document::{BudgetKey, Document, Oidc, PolicyKind},
+    header_text::utf8_header_value,
+};
 use gogate_http::{
     head::{
         headers::{X_FORWARDED_HOST, is_https, without_port},
@@ -179,7 +182,7 @@ impl OidcPolicy {
             }
             let session = Box::pin(sessions.refresh(&self.party, session)).await.ok_or_else(no_session)?;
             let lines = self.session_cookies(site, &key, &session).map_err(|_| no_session())?;
-            set_cookies.extend(lines.into_iter().filter_map(|line| HeaderValue::try_from(line).ok()));
+            set_cookies.extend(lines.into_iter().filter_map(|line| utf8_header_value(line).ok()));
             return self.authorize(&session);
         }
         let identity = self.authorize(&session)?;
@@ -326,7 +329,7 @@ pub(super) fn cookie_name_of(scope: &str) -> &str {
 
 fn token_header(name: &HeaderName, token: &str) -> Option<(HeaderName, HeaderValue)> {
     let scheme = if name == header::AUTHORIZATION { "Bearer " } else { "" };
-    let mut value = HeaderValue::try_from([scheme, token].concat()).ok()?;
+    let mut value = utf8_header_value([scheme, token].concat()).ok()?;
     value.set_sensitive(true);
     Some((name.clone(), value))
 }

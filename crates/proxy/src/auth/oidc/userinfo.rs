@@ -100,7 +100,8 @@ async fn fetch(discovery: &Discovery, access_token: &str) -> Result<Option<Claim
     let Some(url) = discovery.metadata.userinfo_endpoint.as_ref().filter(|_| !access_token.is_empty()) else {
         return Ok(None);
     };
-    let request = Request::get(url).header(header::AUTHORIZATION, format!("Bearer {access_token}"));
+    let request =
+        Request::get(url).header(header::AUTHORIZATION, format!("Bearer {access_token}").into_bytes());
     let response = discovery.client.send(request, String::new()).await;
     let (status, body) = response.map_err(|failure| failure.error)?;
     match (status, serde_json::from_slice(&body)) {

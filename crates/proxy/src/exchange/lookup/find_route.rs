@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use gogate_config::header_text::utf8_header_value;
 use gogate_http::{
     head::{
         headers::{ClientTls, TlsSelection, host_name, without_port},
@@ -262,7 +263,7 @@ pub(in crate::exchange) fn check_connection(
 /// Returns the requested host with its port. The parser has verified that the target and `Host` agree.
 pub(in crate::exchange) fn request_host(parts: &Parts) -> Option<HeaderValue> {
     match parts.uri.authority() {
-        Some(authority) => HeaderValue::try_from(authority.as_str()).ok(),
+        Some(authority) => utf8_header_value(authority.as_str()).ok(),
         None => parts.headers.get(header::HOST).cloned(),
     }
 }

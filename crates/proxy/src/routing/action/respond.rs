@@ -1,7 +1,7 @@
 //! The `respond` action: a constant response, built when the document is compiled.
 
 use bytes::Bytes;
-use gogate_config::document::Respond;
+use gogate_config::{document::Respond, header_text::utf8_header_value};
 use gogate_http::{
     framing::local_body::{LocalBody, LocalResponse},
     worker::error::ProxyError,
@@ -18,12 +18,12 @@ impl FixedResponse {
         let mut headers = HeaderMap::new();
         for (name, value) in &respond.headers {
             // Document validation has already checked the name and the value.
-            if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
+            if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), utf8_header_value(value)) {
                 headers.insert(name, value);
             }
         }
         let body = Bytes::from(respond.body.clone());
-        if let Ok(content_type) = HeaderValue::try_from(&respond.content_type)
+        if let Ok(content_type) = utf8_header_value(&respond.content_type)
             && !body.is_empty()
         {
             headers.insert(header::CONTENT_TYPE, content_type);

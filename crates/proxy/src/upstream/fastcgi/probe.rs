@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use gogate_config::document::FastCgi;
+use gogate_config::{document::FastCgi, header_text::utf8_header_value};
 use gogate_http::framing::fastcgi::{ResponseEvent, ResponseParser};
-use http::{HeaderMap, HeaderValue, Method, Uri, header};
+use http::{HeaderMap, Method, Uri, header};
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -22,7 +22,7 @@ pub(crate) async fn fetch_status(
     mut headers: HeaderMap,
 ) -> Result<u16, String> {
     let target: Uri = target.parse().map_err(|_| "the path is invalid")?;
-    headers.extend(HeaderValue::try_from(host).ok().map(|host| (header::HOST, host)));
+    headers.extend(utf8_header_value(host).ok().map(|host| (header::HOST, host)));
     let script = Script {
         root: Box::default(),
         name: percent_decode_str(target.path()).collect(),

@@ -8,6 +8,7 @@ use std::{
 };
 
 use gogate_backoff::Backoff;
+use gogate_config::header_text::utf8_header_value;
 use gogate_consumers::{
     PartitionRule, PeriodUnit, TokenEstimate, TokenLimits, TokenReservation, UsageTarget,
 };
@@ -200,7 +201,7 @@ impl Follower {
         let mut fields: HeaderMap =
             policies.iter().flat_map(|own| &own.added_request_headers).cloned().collect();
         for (name, value) in &pending.headers {
-            fields.insert(name.parse::<HeaderName>().ok()?, value.parse().ok()?);
+            fields.insert(name.parse::<HeaderName>().ok()?, utf8_header_value(value).ok()?);
         }
         headers::prepare_request(&mut fields, service.provider.as_ref());
         let (scratch, transport) = (&server.worker.buffers.scratch, &upstream.plan.transport);

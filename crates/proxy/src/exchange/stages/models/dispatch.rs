@@ -3,14 +3,14 @@
 use std::{ops::Range, rc::Rc};
 
 use bytes::Bytes;
-use gogate_config::document::Provider;
+use gogate_config::{document::Provider, header_text::utf8_header_value};
 use gogate_http::worker::error::ProxyError;
 use gogate_models::{
     api::MODEL_HEADERS,
     headers, path,
     request::{ModelRequest, ReferenceKind},
 };
-use http::{HeaderMap, HeaderValue, Uri};
+use http::{HeaderMap, Uri};
 use opentelemetry::KeyValue;
 
 use super::response_ids::{IdSealer, StoredResponse};
@@ -121,7 +121,7 @@ impl ModelDispatch<'_> {
         headers::prepare_request(headers, provider);
         for name in MODEL_HEADERS {
             let renamed = headers.get(name).and_then(|model| self.name_at(target, model.to_str().ok()?));
-            if let Some(Ok(model)) = renamed.map(HeaderValue::from_str) {
+            if let Some(Ok(model)) = renamed.map(utf8_header_value) {
                 headers.insert(name, model);
             }
         }
