@@ -20,9 +20,7 @@ runs:
           ${{ runner.temp }}/registry
           target/*
           !target/release
-          target/release/.fingerprint
           target/release/build
-          target/release/deps
         key: ${{ inputs.steps }}-${{ hashFiles('deploy/profile/compiler', 'Cargo.lock', 'Cargo.toml', '.ci/*requirements.txt', 'tests/e2e/requirements.txt') }}
     # .ci/run installs Debian packages, mounts FUSE file systems and starts a Docker daemon, so it needs a privileged Debian container.
     - shell: bash
