@@ -22,7 +22,7 @@ FILENAME == ARGV[1] {
 
 FILENAME == ARGV[2] {
     add_text(crate, relative_path, read_file($0))
-    if (relative_path !~ /\// && toupper(relative_path) ~ /LICEN|COPYING/) {
+    if (is_own_licence(crate, relative_path)) {
         has_licence_file[crate] = 1
         if (repository[crate] != "") licensed_crate[repository[crate], licence[crate]] = name[crate]
     }
@@ -38,6 +38,14 @@ END {
         for (number = 1; number <= text_count[crate]; number++) print_text(crate, number)
     }
     exit failed
+}
+
+# Returns whether a file is the licence of the crate itself. Bindings that are developed in the repository of their C library package that
+# repository as a directory, whose licence also covers them.
+function is_own_licence(crate, path,    parts, count) {
+    count = split(repository[crate], parts, "/")
+    if (count > 0 && index(path, parts[count] "/") == 1) path = substr(path, length(parts[count]) + 2)
+    return path !~ /\// && toupper(path) ~ /LICEN|COPYING/
 }
 
 function read_file(path,    line, text) {
