@@ -68,6 +68,8 @@ async fn nodes_that_all_moved_find_each_other_by_their_configuration() {
     let fixtures = node_fixtures(3);
     let nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
+    // Every voter must confirm a move, which it cannot do before it has received the membership.
+    wait_for_leader(&nodes).await;
     shutdown_all(nodes).await;
     let listeners: Vec<_> = fixtures.iter().map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let peers: Vec<_> = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
