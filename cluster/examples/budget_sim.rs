@@ -90,7 +90,7 @@ struct Cluster {
 }
 
 /// Marsaglia's xorshift64 generator, which makes the results reproducible.
-struct RngExt(u64);
+struct Rng(u64);
 
 fn main() {
     println!(
@@ -105,7 +105,7 @@ fn main() {
 }
 
 fn simulate(count: usize, demand: TrafficPattern) {
-    let mut random = RngExt(0x9e37_79b9_7f4a_7c15);
+    let mut random = Rng(0x9e37_79b9_7f4a_7c15);
     let mut cluster = Cluster::new(count);
     let mut fixed: Vec<TokenBucket> = (0..count)
         .map(|_| TokenBucket::new_full(LIMIT_PER_SEC / count as f64, BURST_REQUESTS / count as f64))
@@ -160,7 +160,7 @@ impl TrafficPattern {
     }
 }
 
-impl RngExt {
+impl Rng {
     /// Returns a random number in `[0, 1)`.
     fn next_fraction(&mut self) -> f64 {
         self.0 ^= self.0 << 13;

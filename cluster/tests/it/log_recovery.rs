@@ -33,9 +33,9 @@ fn records(range: Range<u64>) -> Vec<Bytes> {
 }
 
 /// A seeded pseudo-random number generator.
-struct RngExt(u64);
+struct Rng(u64);
 
-impl RngExt {
+impl Rng {
     fn next_below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % end
@@ -210,7 +210,7 @@ fn a_flipped_byte_in_a_value_is_reported_as_corruption() {
 #[test]
 fn a_flipped_byte_anywhere_is_either_detected_or_harmless() {
     let intact = create_closed_log();
-    let mut rng = RngExt(7);
+    let mut rng = Rng(7);
     let mut found = 0;
     for name in ["db", "db", "db", "conf", "snap.", "watermark"] {
         let name = &file_name_with_prefix(intact.path(), name);
@@ -385,7 +385,7 @@ fn writes_until_it_is_killed() {
     let mut next = indexes.end.max(1);
     // Votes are counted separately from the indexes, which go back after a truncation.
     let mut vote = stored_vote(&log);
-    let mut rng = RngExt(next);
+    let mut rng = Rng(next);
     loop {
         let end = next + 1 + rng.next_below(4);
         log.append(next, &records(next..end)).unwrap();
@@ -454,7 +454,7 @@ fn write_and_kill(directory: &Path, run_time: Duration) -> Option<(u64, u64)> {
 fn synced_writes_survive_kill_9() {
     let directory = TempDir::new().unwrap();
     let path = directory.path();
-    let mut rng = RngExt(1);
+    let mut rng = Rng(1);
     let mut acknowledged = (0, 0);
     let (mut rounds, mut working) = (0, 0);
     let deadline = Instant::now() + Duration::from_secs(60);
