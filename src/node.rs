@@ -360,7 +360,7 @@ impl Node {
             health_file.restore(&proxy);
         }
         let metering = Arc::new(Metering::new(cluster.clone(), proxy.enforcer().clone()));
-        let usage = UsageSpool { metering: metering.clone(), directory: config.data_dir.clone() };
+        let usage = UsageSpool::new(metering.clone(), config.data_dir.clone());
         control.start("usage", usage.clone().run());
         control.on_stop(usage.clone().flush());
         data.on_stop(usage.save());

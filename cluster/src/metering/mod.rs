@@ -112,6 +112,27 @@ impl Metering {
         batches.map(|usage| if self.records_targets() { usage } else { usage.batch.into() }).collect()
     }
 
+    /// Returns the usage that the cluster has not confirmed yet, for a later process to submit if this process is killed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn preview_batches(&self) -> Vec<BatchWithTargets> {
+        self.enforcer.preview_batches(self.reporter)
+    }
+
+    /// Returns whether the cluster records this node's usage promptly.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.enforcer.view().contact == Contact::Connected
+    }
+
+    /// Returns the random number that identifies this process in its reports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn process(&self) -> u64 {
+        self.reporter.process
+    }
+
     /// Like [`Self::unconfirmed_batches`], but returns only the counts of requests.
     #[must_use]
     pub fn unconfirmed_reports(&self) -> Vec<UsageReport> {

@@ -278,25 +278,65 @@ impl Enforcer {
     #[must_use]
     pub fn batch_with_targets(&self, position: usize, reporter: Reporter) -> Option<BatchWithTargets> {
         self.update(|view, sequence| {
-            let batch = view.closed.get(position).filter(|batch| batch.writers.strong_count() == 0)?.clone();
+            view.closed.get(position).filter(|batch| batch.writers.strong_count() == 0)?;
             // The fence pairs with the release of the last write permit, and makes all additions visible.
             fence(Ordering::Acquire);
-            let mut entries: Vec<_> = batch.counts.entries().collect();
-            entries.sort_unstable();
-            if entries.len() > COUNTS_PER_REPORT_MAX {
-                let parts = entries.chunks(COUNTS_PER_REPORT_MAX).map(|part| with_entries(&batch, part));
-                view.closed.splice(position..=position, parts);
-                entries.truncate(COUNTS_PER_REPORT_MAX);
-            }
-            let (counts, details) = split_entries(&entries, batch.revision);
-            let details = BatchDetails { tokens: self.token_report(view, position), ..details };
-            let report =
-                UsageReport { reporter, sequence: *sequence + position as u64, hour: batch.hour, counts };
-            Some(BatchWithTargets {
-                batch: UsageBatch { report, details: view.has_ledger.then_some(details) },
-                targets: view.closed[position].counts.by_name(&self.target_names, TARGET_COLUMNS),
-            })
+            self.reservations_reported_ms.store(self.time_ms(), Ordering::Relaxed);
+            Some(self.build_report(view, *sequence, position, reporter))
         })
+    }
+
+    /// Returns the reports that would follow if the open batch were closed now, but leaves that batch open. Submit them only after
+    /// this process has ended, because they have the sequence numbers of its later reports, which contain more requests.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn preview_batches(&self, reporter: Reporter) -> Vec<BatchWithTargets> {
+        let (mut view, sequence) = {
+            let sequence = self.sequence.lock();
+            (EnforcerView::clone(&self.view.load()), *sequence)
+        };
+        // The permit would delay the report of the open batch.
+        view.write_permit = Arc::default();
+        if !view.open.is_empty() {
+            let counts = Arc::new(BatchCounts::from_entries(&Vec::from_iter(view.open.entries())));
+            view.closed.push(ClosedBatch {
+                hour: view.hour,
+                revision: view.revision,
+                counts,
+                writers: Weak::new(),
+            });
+        }
+        let mut reports = Vec::new();
+        while reports.len() < view.closed.len() {
+            reports.push(self.build_report(&mut view, sequence, reports.len(), reporter));
+        }
+        reports
+    }
+
+    /// Builds the report of the closed batch at `position`. A batch that exceeds one report is split into several batches first.
+    fn build_report(
+        &self,
+        view: &mut EnforcerView,
+        first_sequence: u64,
+        position: usize,
+        reporter: Reporter,
+    ) -> BatchWithTargets {
+        let batch = view.closed[position].clone();
+        let mut entries: Vec<_> = batch.counts.entries().collect();
+        entries.sort_unstable();
+        if entries.len() > COUNTS_PER_REPORT_MAX {
+            let parts = entries.chunks(COUNTS_PER_REPORT_MAX).map(|part| with_entries(&batch, part));
+            view.closed.splice(position..=position, parts);
+            entries.truncate(COUNTS_PER_REPORT_MAX);
+        }
+        let (counts, details) = split_entries(&entries, batch.revision);
+        let details = BatchDetails { tokens: self.token_report(view, position), ..details };
+        let report =
+            UsageReport { reporter, sequence: first_sequence + position as u64, hour: batch.hour, counts };
+        BatchWithTargets {
+            batch: UsageBatch { report, details: view.has_ledger.then_some(details) },
+            targets: view.closed[position].counts.by_name(&self.target_names, TARGET_COLUMNS),
+        }
     }
 
     /// Returns the tokens of the closed batch at `position`, or `None` if they would not change the replicated state.
@@ -308,7 +348,6 @@ impl Enforcer {
         counts.apply_reservations(&mut reserved);
         let reserved = reserved.iter().take(COUNTS_PER_REPORT_MAX).copied().collect();
         let report = TokenReport { reserved, ..counts.token_report(&self.model_names, view.nodes, at_ms) };
-        self.reservations_reported_ms.store(at_ms, Ordering::Relaxed);
         (had_reservations || report != TokenReport { at_ms, ..TokenReport::default() }).then_some(report)
     }
 }

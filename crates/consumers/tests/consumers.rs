@@ -201,6 +201,25 @@ fn a_partitioned_node_follows_the_plan() {
 }
 
 #[test]
+fn a_preview_of_the_batches_counts_each_request_once_whatever_was_reported_since() {
+    for (recorded_batches, expected) in [(0, 12), (1, 12), (2, 15)] {
+        let mut state = state_with_one_consumer();
+        let enforcer = enforcer_of(&state);
+        admitted(&enforcer, PartitionRule::Share, 5);
+        enforcer.close_batch();
+        admitted(&enforcer, PartitionRule::Share, 7);
+        let preview = enforcer.preview_batches(REPORTER);
+        admitted(&enforcer, PartitionRule::Share, 3);
+        enforcer.close_batch();
+        let reported = (0..recorded_batches).map(|position| enforcer.batch(position, REPORTER).unwrap());
+        for batch in reported.chain(preview.into_iter().map(|usage| usage.batch)) {
+            state.apply(batch.into(), None).unwrap();
+        }
+        assert_eq!(used(&state, FEBRUARY_2028_MS, PeriodUnit::Day), expected, "{recorded_batches}");
+    }
+}
+
+#[test]
 fn a_partition_of_a_week_resets_the_quota_daily_and_loses_no_count() {
     let mut state = state_with_one_consumer();
     let enforcer = enforcer_of(&state);

@@ -2,7 +2,9 @@
 //!
 //! During a binary upgrade, the old process serves requests after it has left the cluster, and the last node of a cluster stops
 //! without a majority. Both write their remaining reports to the data directory. A report keeps its sequence number, so
-//! submitting a file again counts nothing twice.
+//! submitting a file again counts nothing twice. A process that is killed during a partition leaves a [`checkpoint`] instead.
+
+mod checkpoint;
 
 use std::{
     fs, io,
@@ -15,6 +17,7 @@ use gogate_cluster::{Metering, storage::codec};
 use gogate_consumers::{UsageBatch, UsageReport, internal::BatchWithTargets};
 use tracing::warn;
 
+use self::checkpoint::Checkpoint;
 use crate::atomic_file;
 
 /// The extension of a file with [`UsageReport`]s, which release 0.4.0 can read too.
@@ -35,16 +38,22 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The files with unreported usage in a node's data directory.
 #[derive(Clone)]
 pub struct UsageSpool {
-    /// The source of the unconfirmed reports.
-    pub metering: Arc<Metering>,
-    /// The directory in which the reports are saved.
-    pub directory: PathBuf,
+    metering: Arc<Metering>,
+    directory: PathBuf,
+    checkpoint: Arc<Checkpoint>,
 }
 
 impl UsageSpool {
+    /// Creates the spool that saves the unconfirmed reports of `metering` in `directory`.
+    #[must_use]
+    pub fn new(metering: Arc<Metering>, directory: PathBuf) -> Self {
+        let checkpoint = Arc::new(Checkpoint::new(Arc::clone(&metering), &directory));
+        Self { metering, directory, checkpoint }
+    }
+
     /// Reports the usage of this process and of earlier processes, until the future is dropped.
     pub async fn run(self) {
-        tokio::join!(self.metering.run(), self.submit_files());
+        tokio::join!(self.metering.run(), self.submit_files(), self.checkpoint.run());
     }
 
     /// Reports the latest counts, if the cluster responds promptly.
@@ -55,17 +64,19 @@ impl UsageSpool {
     /// Writes the unreported counts to a file. Call this after the last request.
     pub async fn save(self) {
         let batches = self.metering.unconfirmed_batches_with_targets();
-        if let Err(error) = write_batches(&self.directory, &batches) {
-            warn!(%error, "cannot save the unreported usage of consumers; these requests are not counted");
+        match write_batches(&self.directory, &batches) {
+            Ok(()) => self.checkpoint.remove(),
+            Err(error) => {
+                warn!(%error, "cannot save the unreported usage of consumers; these requests are not counted");
+            }
         }
     }
 
     async fn submit_files(&self) {
         loop {
-            let directory = self.directory.clone();
-            if let Ok(Some((file, batches))) =
-                tokio::task::spawn_blocking(move || read_any_file(&directory)).await
-            {
+            let spool = self.clone();
+            let read = move || read_file(spool.next_file()?);
+            if let Ok(Some((file, batches))) = tokio::task::spawn_blocking(read).await {
                 for batch in batches {
                     while self.metering.submit_with_targets(batch.clone()).await.is_err() {
                         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -77,6 +88,20 @@ impl UsageSpool {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
+
+    /// Returns a file of an earlier process. Checkpoints come last, because a process's final file has more recent counts
+    /// under the same sequence numbers.
+    fn next_file(&self) -> Option<PathBuf> {
+        let files: Vec<_> = fs::read_dir(&self.directory).ok()?.flatten().map(|entry| entry.path()).collect();
+        let extensions = [REPORTS_EXTENSION, BATCHES_EXTENSION, TARGETS_EXTENSION];
+        let final_file =
+            files.iter().find(|file| extensions.iter().any(|extension| has_extension(file, extension)));
+        final_file.or_else(|| self.checkpoint.find_abandoned(&files)).cloned()
+    }
+}
+
+fn has_extension(file: &Path, wanted: &str) -> bool {
+    file.extension().is_some_and(|extension| extension == wanted)
 }
 
 fn write_batches(directory: &Path, usage: &[BatchWithTargets]) -> io::Result<()> {
@@ -93,14 +118,10 @@ fn write_batches(directory: &Path, usage: &[BatchWithTargets]) -> io::Result<()>
     atomic_file::replace(&file, &bytes)
 }
 
-fn read_any_file(directory: &Path) -> Option<(PathBuf, Vec<BatchWithTargets>)> {
-    let has_extension =
-        |file: &Path, wanted: &str| file.extension().is_some_and(|extension| extension == wanted);
-    let mut files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    let extensions = [REPORTS_EXTENSION, BATCHES_EXTENSION, TARGETS_EXTENSION];
-    let file = files.find(|file| extensions.iter().any(|extension| has_extension(file, extension)))?;
+fn read_file(file: PathBuf) -> Option<(PathBuf, Vec<BatchWithTargets>)> {
     let bytes = fs::read(&file).ok()?;
-    let decoded: Result<Vec<BatchWithTargets>, _> = if has_extension(&file, TARGETS_EXTENSION) {
+    let has_targets = has_extension(&file, TARGETS_EXTENSION) || has_extension(&file, checkpoint::EXTENSION);
+    let decoded: Result<Vec<BatchWithTargets>, _> = if has_targets {
         codec::decode("unreported usage", &bytes)
     } else if has_extension(&file, BATCHES_EXTENSION) {
         codec::decode("unreported usage", &bytes)

@@ -3,6 +3,8 @@
 use std::{net::SocketAddr, time::Duration};
 
 use gogate::config::{check, sha256_hex};
+use gogate_cluster::storage::codec;
+use gogate_consumers::internal::BatchWithTargets;
 use gogate_proto::v1::{self, bans_client::BansClient, consumers_client::ConsumersClient};
 use serde_json::{Value, json};
 
@@ -82,6 +84,45 @@ fn all_nodes_enforce_keys_at_once_and_a_node_without_peers_saves_its_usage() {
     (0..3).for_each(|node| cluster.start_node(node));
     cluster.wait_until_ready();
     await_usage(&cluster, "acme", 7);
+}
+
+/// Returns the number of requests in each checkpoint of a node.
+fn checkpointed_requests(cluster: &TestCluster, node: usize) -> Vec<u64> {
+    let files = std::fs::read_dir(cluster.data_dir(node)).unwrap().map(|entry| entry.unwrap().path());
+    let checkpoints =
+        files.filter(|file| file.extension().is_some_and(|extension| extension == "checkpoint"));
+    let count_requests = |bytes: Vec<u8>| {
+        let batches: Vec<BatchWithTargets> = codec::decode("a checkpoint", &bytes).unwrap();
+        batches.iter().flat_map(|usage| &usage.batch.report.counts).map(|(_, requests)| requests).sum()
+    };
+    checkpoints.filter_map(|file| std::fs::read(file).ok()).map(count_requests).collect()
+}
+
+#[test]
+fn usage_without_a_majority_counts_once_whether_or_not_the_node_is_killed() {
+    let mut cluster = start(3);
+    let key = new_key(&cluster, "acme", "pro");
+    let await_checkpoints = |cluster: &TestCluster, expected: &[u64]| {
+        eventually(TIMEOUT, "the checkpoints are up to date", || match checkpointed_requests(cluster, 0) {
+            found if found == expected => Ok(()),
+            found => Err(format!("{found:?}")),
+        });
+    };
+    for (is_killed, total) in [(true, 6), (false, 12)] {
+        (1..3).for_each(|node| cluster.kill(node));
+        for sent in [3, 6] {
+            assert_eq!([(); 3].map(|()| request(cluster.web(0), "/", &key).status), [200; 3]);
+            await_checkpoints(&cluster, &[sent]);
+        }
+        if is_killed {
+            cluster.kill(0);
+            cluster.start_node(0);
+        }
+        (1..3).for_each(|node| cluster.start_node(node));
+        cluster.wait_until_ready();
+        await_checkpoints(&cluster, &[]);
+        await_usage(&cluster, "acme", total);
+    }
 }
 
 #[test]
