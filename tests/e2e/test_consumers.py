@@ -168,6 +168,7 @@ def test_a_ban_ends_the_streams_of_its_client_only(site, cleanup, connect, ban):
         ("disabled", "PUT", "", {"plan": "free", "disabled": True}),
         ("deleted", "DELETE", "", None),
         ("revoked", "DELETE", "/keys/{id}", None),
+        ("expired", "PATCH", "/keys/{id}", {"expires_in": "2s"}),
     ],
 )
 def test_withdrawing_a_consumers_access_ends_only_its_streams(site, cleanup, connect, name, method, path, body):
@@ -182,6 +183,16 @@ def test_withdrawing_a_consumers_access_ends_only_its_streams(site, cleanup, con
     shared.read_until(lambda: events.reset is not None)
     shared.round_trip()
     assert bystander.reset is None
+
+
+def test_a_stream_ends_when_the_key_with_which_it_was_opened_expires(site, cleanup):
+    site.call("PUT", "/v1/consumers/rotating", {"plan": "free"})
+    streams = []
+    for lifetime in ("4s", "5s"):
+        key = site.call("POST", "/v1/consumers/rotating/keys", {"expires_in": lifetime}).json()
+        streams.append(open_stream(cleanup, site.port, "/", {"x-api-key": key["key"]} | WEBSOCKET))
+    for stream in streams:
+        wait_until_closed(stream)
 
 
 def test_a_ban_of_all_addresses_closes_tcp_streams_but_not_the_admin_api(site, cleanup):

@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use crate::{
     batch_counts::{BatchCounts, BatchEntry, Column, TARGET_COLUMNS, split_entries},
+    key_expiries::KeyExpiries,
     model_names::ModelNames,
     period::Hour,
     request_counts::RequestCounts,
@@ -27,7 +28,7 @@ use crate::{
     state::{
         ConsumerState,
         catalog::Catalog,
-        consumer::ConsumerId,
+        consumer::{Consumer, ConsumerId},
         reservations::RENEWAL_INTERVAL_MS,
         target_usage::{BatchWithTargets, UsageTarget},
         token_report::TokenReport,
@@ -52,6 +53,7 @@ pub struct Enforcer {
     view: ArcSwap<EnforcerView>,
     /// The revision of the newest ban, or 0 if there is no ban.
     ban_revision: AtomicU64,
+    key_expiries: KeyExpiries,
     /// The sequence number of the oldest closed batch. The lock also serializes updates of the view. Requests never take it.
     sequence: Mutex<u64>,
     /// The refunds of requests that have outlasted a change of their plan or a reset, by the revision at their admission. Each is
@@ -89,6 +91,7 @@ impl Enforcer {
         Self {
             view: ArcSwap::from_pointee(view),
             ban_revision: AtomicU64::new(0),
+            key_expiries: KeyExpiries::new(),
             sequence: Mutex::new(1),
             overtaken_refunds: Mutex::default(),
             model_names: ModelNames::default(),
@@ -130,14 +133,35 @@ impl Enforcer {
         }
     }
 
-    /// Returns whether the client's consumer has been disabled or deleted, or its key revoked. A key that merely expires ends no request.
+    /// Returns whether the client's consumer has been disabled or deleted, or whether its key has been revoked or has expired.
+    /// If not, the key's expiry stays [watched](Self::watch_key_expiry).
     #[doc(hidden)]
     #[must_use]
-    pub fn is_withdrawn(&self, Identity { account: (id, key), .. }: Identity) -> bool {
-        id != 0
-            && self.view().catalog.directory.with_id(id).is_none_or(|consumer| {
-                consumer.is_disabled || key.is_some_and(|key| consumer.keys.iter().all(|own| own.id != key))
-            })
+    pub fn is_withdrawn(&self, Identity { account: (id, key), .. }: Identity, now: Instant) -> bool {
+        if id == 0 {
+            return false;
+        }
+        let view = self.view();
+        let consumer = view.catalog.directory.with_id(id).filter(|consumer| !consumer.is_disabled);
+        let Some((consumer, key)) = consumer.zip(key) else { return consumer.is_none() };
+        let expires_ms =
+            consumer.expiry_of_key(key).filter(|expires_ms| *expires_ms > view.clock.unix_ms_at(now));
+        expires_ms.inspect(|expires_ms| self.key_expiries.register(*expires_ms)).is_none()
+    }
+
+    /// Makes [`Self::access_revision`] change when the consumer's key with the id `key` expires.
+    #[doc(hidden)]
+    #[inline]
+    pub fn watch_key_expiry(&self, consumer: &Consumer, key: u32) {
+        consumer.expiry_of_key(key).inspect(|expires_ms| self.key_expiries.register(*expires_ms));
+    }
+
+    /// Returns a value that changes when a client whose request is running may have lost its access.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn access_revision(&self, now: Instant) -> [u64; 3] {
+        let view = self.view();
+        [self.ban_revision(), view.revision, self.key_expiries.revision(view.clock.unix_ms_at(now))]
     }
 
     /// Takes back the count of a request that a view with this `revision` has admitted in `hour`.

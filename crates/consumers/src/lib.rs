@@ -12,6 +12,7 @@ mod batch_counts;
 mod enforcer;
 #[doc(hidden)]
 pub mod internal;
+mod key_expiries;
 mod model_names;
 mod period;
 mod request_counts;

@@ -6,12 +6,13 @@
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use gogate_consumers::{
     Ban, BanTarget, Clock, ConsumerChange, ConsumerRefusal, ConsumerState, ConsumerUpdate, Contact, Enforcer,
-    Hour, KEYS_PER_CONSUMER_MAX, Key, Network, PartitionRule, PeriodUnit, Quota, Reporter, UsageReport,
+    Hour, Identity, KEYS_PER_CONSUMER_MAX, Key, Network, PartitionRule, PeriodUnit, Quota, Reporter,
+    UsageReport,
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
@@ -130,6 +131,30 @@ fn only_a_plan_in_use_gets_consumers_while_the_document_changes() {
     for document in [None, Some(2)] {
         assert!(ConsumerState::default().apply(change.clone(), document).is_err());
         assert!(state_with_one_consumer().apply(change.clone(), document).is_ok());
+    }
+}
+
+#[test]
+fn the_access_revision_changes_when_each_key_of_a_running_request_expires() {
+    let keys = [1, 2].map(|id| Key { expires_ms: FEBRUARY_2028_MS + u64::from(id) * HOUR_MS, ..key(id) });
+    let mut state = ConsumerState::default();
+    state.apply(put(vec![update("acme", &keys)]), Some(1)).unwrap();
+    let enforcer = enforcer_of(&state);
+    let at = |minutes: u64| enforcer.view().clock.at + Duration::from_mins(minutes);
+    let identities = keys.map(|key| {
+        enforcer.watch_key_expiry(state.catalog().directory.get("acme").unwrap(), key.id);
+        let mut identity = Identity::default();
+        identity.set_account(FIRST, Some(key.id));
+        identity
+    });
+    let mut revision = enforcer.access_revision(at(0));
+    for (minutes, expected) in
+        [(59, None), (60, Some([true, false])), (119, None), (120, Some([true, true])), (999, None)]
+    {
+        let previous = std::mem::replace(&mut revision, enforcer.access_revision(at(minutes)));
+        let withdrawn =
+            (revision != previous).then(|| identities.map(|own| enforcer.is_withdrawn(own, at(minutes))));
+        assert_eq!(withdrawn, expected, "after {minutes} minutes");
     }
 }
 

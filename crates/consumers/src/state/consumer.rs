@@ -99,6 +99,11 @@ impl Consumer {
         self.keys.iter().find(|key| key.sha256 == *sha256)
     }
 
+    /// Returns the Unix time from which the key with this id is refused, or `None` if the consumer has no such key.
+    pub(crate) fn expiry_of_key(&self, id: u32) -> Option<u64> {
+        self.keys.iter().find(|key| key.id == id).map(|key| key.expires_ms)
+    }
+
     pub(super) fn bytes(&self) -> usize {
         estimate_bytes(&self.name, &self.keys, &self.metadata)
     }

@@ -171,7 +171,7 @@ impl Client {
         let (enforcer, now) = (&self.server.node.enforcer, Instant::now());
         enforcer.is_address_banned(|| self.request_address.get(), now)
             || enforcer.is_identity_banned(self.identity.get(), now)
-            || enforcer.is_withdrawn(self.identity.get())
+            || enforcer.is_withdrawn(self.identity.get(), now)
     }
 
     /// Returns the key under which the current request takes turns in a service's queue: its consumer, its user or its address.

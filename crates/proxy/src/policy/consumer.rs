@@ -97,6 +97,7 @@ impl<'a> Sender<'a> {
         if let Some(consumer) = &self.consumer {
             identity.set_consumer(&consumer.name);
             identity.set_account(consumer.id, self.key_id);
+            self.key_id.inspect(|key| self.enforcer.watch_key_expiry(consumer, *key));
         }
         if let Some(subject) = claims.and_then(|claims| claims.text("sub")) {
             identity.set_subject(&subject);

@@ -1,5 +1,5 @@
 //! Refuses banned addresses, and ends the requests, WebSockets and TCP streams that were already open when their client was banned.
-//! Disabling or deleting a consumer, and revoking its key, end them in the same way.
+//! They end in the same way if their consumer is disabled or deleted, or if their key is revoked or expires.
 //!
 //! When a worker notices a new ban, it marks and wakes its busy connections. Each of them then checks the bans once, so an open
 //! stream otherwise pays only for reading that mark.
@@ -22,19 +22,18 @@ use crate::{
 /// The minimum time between two checks of all connections, which bounds the cost of a rapid series of bans.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// The newest ban and the newest restriction of a consumer against which a worker's open connections were checked.
+/// The revision of the clients' access against which a worker's open connections were checked.
 #[derive(Default)]
 pub(crate) struct BanWatch {
-    revision: [u64; 2],
+    revision: [u64; 3],
     checked_at: Option<Instant>,
 }
 
 impl BanWatch {
     /// Makes the worker's open connections check the bans if a client may have lost its access.
     pub(crate) fn poll(&mut self, server: &Server) {
-        let enforcer = &server.node.enforcer;
-        let (revision, now) =
-            ([enforcer.ban_revision(), enforcer.view().revision()], server.worker.deadlines.last_tick_time());
+        let now = server.worker.deadlines.last_tick_time();
+        let revision = server.node.enforcer.access_revision(now);
         if revision != self.revision && self.checked_at.is_none_or(|at| at + CHECK_INTERVAL_MIN <= now) {
             *self = Self { revision, checked_at: Some(now) };
             server.worker.deadlines.request_ban_checks();
