@@ -103,6 +103,9 @@ pub(super) enum ClusterCommand {
         /// Keep the usage and the credits that the cluster has recorded since the backup
         #[arg(long)]
         keep_usage: bool,
+        /// Refuse the restore if a node cannot run the backup's document, for example because a file is missing
+        #[arg(long)]
+        check_nodes: bool,
         /// List what the restore would remove and open, without restoring anything
         #[arg(long)]
         dry_run: bool,
@@ -228,13 +231,22 @@ impl ClusterCommand {
                 })
             }
             Self::Backup { file, stale } => backup(client, output, &file, stale).await,
-            Self::Restore { file, force, without_secrets, revive_withdrawn, keep_usage, dry_run } => {
+            Self::Restore {
+                file,
+                force,
+                without_secrets,
+                revive_withdrawn,
+                keep_usage,
+                check_nodes,
+                dry_run,
+            } => {
                 let call = Request::new(operations::cluster::RESTORE, [])
                     .query("timeout", RESTORE_SERVER_TIMEOUT)
                     .flag("dry_run", dry_run)
                     .flag("force", force)
                     .flag("without_secrets", without_secrets)
                     .flag("keep_usage", keep_usage)
+                    .flag("check_nodes", check_nodes)
                     .flag("revive_withdrawn", revive_withdrawn);
                 restore(client, output, &file, call, dry_run).await
             }

@@ -92,6 +92,29 @@ fn a_restore_names_the_node_that_lacks_a_file_of_the_document() {
 }
 
 #[test]
+fn a_checked_restore_changes_nothing_until_all_nodes_can_run_the_document() {
+    let cluster = TestCluster::start(1);
+    let [file, page] = ["backup", "sorry.html"].map(|name| cluster.dir.path().join(name));
+    std::fs::write(&page, "sorry").unwrap();
+    let policies =
+        format!("policies: {{ pages: {{ error_pages: {{ '503': {{ file: {} }} }} }} }}", path_str(&page));
+    cluster.apply(0, &format!("{DOCUMENT}{policies}"));
+    assert_eq!(cluster.cli(None, &["cluster", "backup", path_str(&file)]).0, Some(0));
+    cluster.apply(0, DOCUMENT);
+    std::fs::remove_file(&page).unwrap();
+    let restore = || cluster.cli(None, &["cluster", "restore", path_str(&file), "--force", "--check-nodes"]);
+    let is_restored = || cluster.cli(None, &["config", "get"]).1.contains("sorry.html");
+
+    let (code, _, error) = restore();
+    assert!(code == Some(1) && error.contains("n1 cannot run") && error.contains("sorry.html"), "{error}");
+    assert!(!is_restored());
+
+    std::fs::write(&page, "sorry").unwrap();
+    let (code, _, error) = restore();
+    assert!(code == Some(0) && is_restored(), "{error}");
+}
+
+#[test]
 fn restoring_a_backup_twice_does_not_reuse_indexes() {
     let old = TestCluster::start(1);
     let file = old.dir.path().join("backup");

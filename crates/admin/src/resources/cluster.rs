@@ -103,6 +103,10 @@ pub(super) const CALLS: &[Call] = &[
                 "Leaves out the old cluster's certificates and stored secrets, whose key is lost.",
             ),
             boolean_parameter(
+                "check_nodes",
+                "Refuse the restore if a node cannot run the backup's document.",
+            ),
+            boolean_parameter(
                 "keep_usage",
                 "Keep the usage and the credits that the cluster has recorded since the backup.",
             ),

@@ -112,6 +112,9 @@ pub(crate) async fn restore(
     if usage != RestoredUsage::OfBackup {
         check_usage_can_be_kept(context, &contents).await?;
     }
+    if query.flag("check_nodes")? {
+        check_nodes_can_run(context, &contents, after_progress(deadline)).await?;
+    }
     if is_dry_run {
         // A dry run must not create the cluster's encryption key. Without that key, the cluster has no secret to compare.
         let has_key = context.cluster.read(|state| state.sealed().key().is_some());
@@ -230,20 +233,35 @@ async fn preview_restore(
     warnings.extend(
         run_on_blocking_thread("the documents could not be compared", move || simulated.warnings()).await?,
     );
-    warnings.extend(find_failing_nodes(context, backup, deadline).await);
+    warnings.extend(find_failing_nodes(context, backup, deadline).await.unwrap_or_default());
     let (instances, versions) = (backup.instances.len(), backup.versions.len());
     Ok(api::Restored { index, instances, versions, version, kept, warnings, ..api::Restored::default() })
 }
 
-/// Returns a warning for each node that could not run the backup's document. The nodes cannot check a document that needs the
-/// secrets of another cluster.
-async fn find_failing_nodes(context: &Context, backup: &Backup, deadline: Instant) -> Vec<String> {
-    let has_secrets = backup.cluster_uuid == context.cluster.status().cluster_uuid;
-    let newest = backup.versions.last().filter(|newest| has_secrets || !newest.content.contains("${secret:"));
-    let Some(newest) = newest else { return Vec::new() };
+/// Fails unless every node that responds could run the backup's document.
+async fn check_nodes_can_run(context: &Context, backup: &Backup, deadline: Instant) -> Result<(), ApiError> {
+    let problem = match find_failing_nodes(context, backup, deadline).await {
+        Some(failures) if failures.is_empty() => return Ok(()),
+        Some(failures) => failures.join("; "),
+        None => "the nodes cannot check the backup's document, because it uses the stored secrets of another cluster".into(),
+    };
+    Err(ApiError::Refused(format!(
+        "{problem}; nothing was changed; omit --check-nodes to restore the backup anyway"
+    )))
+}
+
+/// Returns a message for each node that could not run the backup's document. Returns `None` if the nodes cannot check the document,
+/// because it needs the secrets of another cluster.
+async fn find_failing_nodes(context: &Context, backup: &Backup, deadline: Instant) -> Option<Vec<String>> {
+    let Some(newest) = backup.versions.last() else { return Some(Vec::new()) };
+    if backup.cluster_uuid != context.cluster.status().cluster_uuid && newest.content.contains("${secret:") {
+        return None;
+    }
     let results = context.cluster.dry_run(&newest.content, time_left(deadline)).await;
     let failures = results.into_iter().filter_map(|(member, result)| Some((member.name, result?.err()?)));
-    failures.map(|(node, reason)| format!("{node} cannot run the backup's document: {reason}")).collect()
+    Some(
+        failures.map(|(node, reason)| format!("{node} cannot run the backup's document: {reason}")).collect(),
+    )
 }
 
 async fn forecast(context: &Context, backup: &Backup) -> Result<RestoreReport, ApiError> {
