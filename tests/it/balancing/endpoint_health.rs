@@ -584,3 +584,40 @@ fn requests_that_find_no_healthy_endpoint_cause_an_early_probe_of_a_closed_port(
     let _service = TestService::start_at(address, "back");
     await_status(200);
 }
+
+#[test]
+fn a_status_of_500_excludes_an_endpoint_only_if_the_service_lists_it() {
+    let broken = Upstream::replying("HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n");
+    let working = Upstream::echo();
+    for (keys, expected_failures) in [
+        ("outlier: { consecutive_errors: 3 },", 10),
+        ("outlier: { consecutive_errors: 3 }, failure_statuses: [501-599],", 10),
+        ("outlier: { consecutive_errors: 3 }, failure_statuses: [500],", 3),
+        ("circuit_breaker: { failures: 3, window: 1h }, failure_statuses: [500-599],", 3),
+    ] {
+        let gateway = gateway_with_many_workers(&app_document(&[broken.address, working.address], keys, ""));
+        let failures = (0..20).filter(|_| gateway.client().get("/").status() == 500).count();
+        assert_eq!(failures, expected_failures, "{keys}");
+    }
+}
+
+#[test]
+fn a_session_stays_at_a_backup_after_the_primary_returns_only_with_sticky_backups() {
+    for (stays, expected) in [(false, "primary"), (true, "backup")] {
+        let (address, backup) = (free_address(), TestService::start("backup"));
+        let keys = format!("sticky: {{ cookie: session }}, sticky_backups: {stays},");
+        let mut document = app_document(&[address, backup.address], &keys, "");
+        document.services.get_mut("app").unwrap().endpoints[1].priority = 1;
+        let gateway = gateway_with_many_workers(&document);
+        let login = gateway.client().get("/");
+        assert_eq!(login.text(), "backup");
+        let cookie = format!("Cookie: {}\r\n", login.field("set-cookie").unwrap().split(';').next().unwrap());
+
+        let _primary = TestService::start_at(address, "primary");
+        eventually("new sessions begin at the primary", || {
+            let text = gateway.client().get("/").text();
+            if text == "primary" { Ok(()) } else { Err(text) }
+        });
+        assert_eq!(send_get(gateway.address(), "/", &cookie).response().text(), expected);
+    }
+}

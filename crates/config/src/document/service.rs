@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     net::Ipv4Addr,
+    ops::RangeInclusive,
     time::Duration,
 };
 
@@ -14,7 +15,7 @@ use super::{
         field::{Field, Section},
         kind::{
             BOOLEAN, FnParser, NAME, TIMEOUT, ValueParser, duration_range, fn_parser, integer_range,
-            keywords, map_by_name_schema, nested_section, nullable_schema, ok_or_report, text_schema,
+            keywords, list, map_by_name_schema, nested_section, nullable_schema, ok_or_report, text_schema,
             union_schema, validated,
         },
         problem::{on_line, shown},
@@ -23,7 +24,7 @@ use super::{
     },
     balance::{BALANCER_NAMES, Balance, HashOn, hash_on_schema, parse_hash_on, validate_cookie_name},
     fastcgi::FastCgi,
-    health_check::{HealthCheck, Probe, validate_health_check},
+    health_check::{HealthCheck, Probe, parse_status_codes, status_codes_schema, validate_health_check},
     ownership::{OWNER_NAME_PARSER, SHARED_FLAG_PARSER},
     provider::{Provider, ProviderSpec, validate_provider},
     subset::{SUBSET, Subset},
@@ -58,10 +59,14 @@ section! {
         outlier: Option<Outlier> = open(nested_section()),
         /// Pauses requests to a failing endpoint.
         circuit_breaker: Option<CircuitBreaker> = open(nested_section()),
+        /// The statuses that count as failures for `outlier` and `circuit_breaker`, in addition to 502, 503 and 504.
+        failure_statuses: Vec<RangeInclusive<u16>> as Vec<String> = open(list("status codes", fn_parser(parse_failure_statuses, status_codes_schema))).or_empty(),
         /// How long a new or recovered endpoint takes to reach its full share.
         slow_start: Option<Duration> = open(TIMEOUT),
         /// Sends a client to the same endpoint each time.
         sticky: Option<Sticky> = open(nested_section()),
+        /// A sticky session stays at a backup endpoint after the preferred endpoints have returned.
+        sticky_backups: bool = open(BOOLEAN).or("false"),
         /// The upstream protocol; `h2c` is HTTP/2 in clear text, `h2` is HTTP/2 over TLS, and `fastcgi` reaches php-fpm.
         protocol: ServiceProtocol as Option<String> = open(keywords(&PROTOCOL_NAMES).with_hint(protocol_hint)).or("http1"),
         /// The scripts and variables for `protocol: fastcgi`.
@@ -386,6 +391,22 @@ fn parse_service(field: &Field<'_>) -> Option<Service> {
         // The PROXY header names one client, so the connection must not be reused for another.
         service.pool.max_idle = 0;
     }
+    if !service.failure_statuses.is_empty()
+        && ["outlier", "circuit_breaker"].iter().all(|key| section.get(key).is_none())
+    {
+        problem(
+            "failure_statuses",
+            "only `outlier` and `circuit_breaker` count failures",
+            "add outlier: {}, or remove it",
+        );
+    }
+    if service.sticky_backups && section.get("sticky").is_none() {
+        problem(
+            "sticky_backups",
+            "`sticky_backups` requires `sticky`",
+            "add sticky: { cookie: gogate_sid }, or remove it",
+        );
+    }
     let weights_differ = service.endpoints.windows(2).any(|pair| pair[0].weight != pair[1].weight);
     if let Some(field) =
         section.get("endpoints").filter(|_| weights_differ && service.balance == Balance::RoundRobin)
@@ -397,6 +418,19 @@ fn parse_service(field: &Field<'_>) -> Option<Service> {
         warn_of_partial_failover(field, outlier, &service.endpoints);
     }
     Some(service)
+}
+
+/// Parses a status or a range of statuses. Only server errors are accepted, because any client can provoke a 4xx status.
+fn parse_failure_statuses(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
+    let statuses = parse_status_codes(field)?;
+    if *statuses.start() < 500 {
+        field.problem(
+            "only a status from 500 to 599 can count as a failure",
+            Some("write 500 or 500-599".into()),
+        );
+        return None;
+    }
+    Some(statuses)
 }
 
 /// Warns if some preferred endpoints would keep receiving requests when all of them fail, although there is a backup.

@@ -299,7 +299,7 @@ fn type_errors_report_the_expected_and_actual_type() {
     check("services: []", "f:1: services: expected a mapping from names, found a list");
     check(
         "services: { a: 5, b: { pool: true } }",
-        "f:1: services.a: expected a mapping with the keys `balance`, `hash_on`, `endpoints`, `discover`, `min_healthy_percent`, `prefer_zone`, `timeouts`, `pool`, `health_check`, `outlier`, `circuit_breaker`, `slow_start`, `sticky`, `protocol`, `fastcgi`, `tls`, `provider`, `send_proxy_protocol`, `allow_loopback`, `subset`, `part` and `shared`, found a single value
+        "f:1: services.a: expected a mapping with the keys `balance`, `hash_on`, `endpoints`, `discover`, `min_healthy_percent`, `prefer_zone`, `timeouts`, `pool`, `health_check`, `outlier`, `circuit_breaker`, `failure_statuses`, `slow_start`, `sticky`, `sticky_backups`, `protocol`, `fastcgi`, `tls`, `provider`, `send_proxy_protocol`, `allow_loopback`, `subset`, `part` and `shared`, found a single value
          f:1: services.b.pool: expected a mapping with the keys `max_idle`, `idle_timeout`, `max_connections`, `max_requests` and `min_retries`, found a single value",
     );
     check("routes: { a: b }", "f:1: routes: expected a list of routes, found a mapping");

@@ -252,3 +252,17 @@ fn an_ejection_limit_that_prevents_a_full_failover_causes_a_warning() {
     assert_eq!(suggestions(66, 1), ["write max_ejected_percent: 67 if the backups can take all requests"]);
     assert!(suggestions(67, 1).is_empty() && suggestions(50, 0).is_empty());
 }
+
+#[test]
+fn failure_statuses_and_sticky_backups_are_refused_where_they_cannot_work() {
+    let service = parse_valid_service("outlier: {}, failure_statuses: [500, 520-530]");
+    assert_eq!(service.failure_statuses, [500..=500, 520..=530]);
+    for (keys, expected) in [
+        ("outlier: {}, failure_statuses: [429]", "only a status from 500 to 599 can count as a failure"),
+        ("failure_statuses: [500]", "only `outlier` and `circuit_breaker` count failures"),
+        ("sticky_backups: true", "`sticky_backups` requires `sticky`"),
+    ] {
+        let problems = document_and_warnings(&format!("services: {{ a: {{ {keys} }} }}")).unwrap_err();
+        assert_eq!(Vec::from_iter(problems.iter().map(|own| &*own.problem)), [expected], "{keys}");
+    }
+}

@@ -58,9 +58,7 @@ impl Candidates {
                 .set(zone.is_some() && planned.zone.is_some() && planned.zone.as_ref() != zone);
         }
         let all = || endpoints.iter().zip(&plan.endpoints);
-        let is_available = |endpoint: &Rc<LocalEndpoint>| {
-            matches!(endpoint.standing.get(), Standing::Up | Standing::HalfOpen)
-        };
+        let is_available = |endpoint: &Rc<LocalEndpoint>| endpoint.standing.get().is_available();
         let has_standing = |standing| endpoints.iter().any(|endpoint| endpoint.standing.get() == standing);
         let is_working = |endpoint: &Rc<LocalEndpoint>| {
             endpoint.standing.get() == Standing::Up

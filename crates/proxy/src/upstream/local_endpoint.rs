@@ -86,6 +86,11 @@ pub(crate) struct CandidateEndpoint {
 }
 
 impl Standing {
+    /// Returns whether the endpoint may receive requests even if other endpoints work.
+    pub(super) fn is_available(self) -> bool {
+        matches!(self, Self::Up | Self::HalfOpen)
+    }
+
     pub(super) fn of(availability: Availability) -> Self {
         match availability {
             Availability::Up => Self::Up,

@@ -239,6 +239,11 @@ impl SelectedEndpoint {
         if let Some(error) = status.unavailability() {
             return self.settle_unavailable(outcome, error);
         }
+        if let Outcome::ServerError(Status::Http(status)) = outcome
+            && self.settle_listed_failure(status)
+        {
+            return;
+        }
         self.announced.set(Some(outcome));
         let Some(selector) = self.selector.upgrade() else { return };
         let plan = &selector.borrow().plan;
@@ -267,6 +272,28 @@ impl SelectedEndpoint {
     pub(crate) fn settle_unavailable(&self, outcome: Outcome, error: &str) {
         self.record_late_response();
         self.settle(outcome, error);
+    }
+
+    /// Ends the attempt with a failure if the service's `failure_statuses` contain `status`. Returns whether they do.
+    #[cold]
+    fn settle_listed_failure(&self, status: StatusCode) -> bool {
+        let is_listed = self.selector.upgrade().is_some_and(|selector| {
+            selector
+                .borrow()
+                .plan
+                .service
+                .failure_statuses
+                .iter()
+                .any(|range| range.contains(&status.as_u16()))
+        });
+        if is_listed && !self.is_settled.replace(true) {
+            self.record_late_response();
+            self.count_failure(
+                Outcome::of_http_status(status),
+                "it responded with one of `failure_statuses`",
+            );
+        }
+        is_listed
     }
 
     /// Records the response to a request that has been cancelled. The response shows only that the endpoint works.

@@ -300,6 +300,7 @@ impl EndpointSelector {
             is_candidate(*index)
                 || self.candidates.other_zones.binary_search(index).is_ok()
                 || (has_limit && self.candidates.spares.binary_search(index).is_ok())
+                || (self.plan.service.sticky_backups && self.endpoints[*index].standing.get().is_available())
         };
         if !pinned.filter(is_usable).is_some_and(&mut takes_request) {
             self.plan.ring.as_ref()?.endpoint_for_key(query.hash?, is_candidate, takes_request);
