@@ -587,6 +587,27 @@ fn an_external_service_keeps_its_checks_when_it_is_registered_again_without_any(
 }
 
 #[test]
+fn a_single_check_of_an_external_service_updates_only_the_check_with_its_name() {
+    let cluster = TestCluster::start(1);
+    let client = Client(cluster.admin(0), &[]);
+    let check = |name: &str, status: &str| json!({ "CheckID": name, "Status": status });
+    for (key, checks, expected) in [
+        (
+            "Checks",
+            json!([check("disk", "critical"), check("ping", "warning")]),
+            json!(["critical", "warning"]),
+        ),
+        ("Check", check("ping", "passing"), json!(["critical", "passing"])),
+        ("Check", check("lag", "warning"), json!(["critical", "passing", "warning"])),
+        ("Checks", json!([check("ping", "passing")]), json!(["passing"])),
+    ] {
+        let entry = json!({ "Node": "db1", "Address": "127.0.1.1", "Service": { "Service": "db", "Port": 1 }, key: checks });
+        assert_eq!(client.call("PUT", "/v1/catalog/register", &entry.to_string()).text(), "true");
+        assert_eq!(client.get_field_of_each_entry("health/checks/db", "/Status"), expected, "{entry}");
+    }
+}
+
+#[test]
 fn a_check_keeps_its_status_when_it_is_registered_again_with_another_ttl() {
     let cluster = TestCluster::start(1);
     let (client, address) = (Client(cluster.admin(0), &[]), free_address());

@@ -1,6 +1,6 @@
 //! The write calls of Consul's catalog API, for machines without an agent such as a managed database.
 //!
-//! Nothing runs the checks of such a machine. Each check keeps its status until the entry is registered again with checks.
+//! Nothing runs the checks of such a machine. Each check keeps its status until a later registration updates or replaces it.
 
 use std::sync::Arc;
 
@@ -45,12 +45,15 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
         details.tagged_addresses.node = entry.string_map("TaggedAddresses")?;
     }
     let agent = Agent::External { name: name.to_owned(), address: address.to_owned(), metadata };
-    if checks.is_empty() {
+    // A list of checks replaces all earlier ones, which is the only way to remove a check.
+    if checks.len() == usize::from(entry.object_field("Check")?.is_some()) {
         let cluster = &write.context.cluster;
         cluster.linearizable(time_left(write.deadline)).await?;
         let previous = cluster.read(|state| state.registry().resolve_instance(&registration.id, &agent));
         if let Some(previous) = previous.filter(|listed| listed.ownership(&agent) == Ownership::SameMachine) {
+            let update = checks.pop();
             checks = retained_checks(&previous, &registration);
+            update.inspect(|update| merge_check(&mut checks, update, &registration.id));
         }
     }
     let subject = format!("{} of {} at {name}", registration.id, registration.name);
@@ -68,7 +71,7 @@ pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiErro
     if id.is_none() && entry.text("CheckID", TEXT_BYTES_MAX)?.is_some() {
         return Err(invalid_field(
             "CheckID",
-            "cannot be removed alone: register the service again with only its other checks, or deregister the service",
+            "cannot be removed alone: register the service again with its other checks in `Checks`, or deregister the service",
         ));
     }
     let is_meant = |listed: &InstanceHealth| {
@@ -88,12 +91,17 @@ pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiErro
     Ok(success(format!("{} at {node}", id.unwrap_or("all services"))))
 }
 
-/// Parses a check. Its id is generated, because the ids of TTL checks must be unique in the cluster.
+/// Returns the id of an instance's check. Ids are generated, because those of TTL checks must be unique in the cluster.
+fn check_id(instance: &str, index: usize) -> String {
+    if index == 0 { format!("service:{instance}") } else { format!("service:{instance}:{}", index + 1) }
+}
+
+/// Parses a check. Without a `Name`, its `CheckID` becomes the name, by which a later update finds the check.
 fn static_check(body: Object<'_>, instance: &str, index: usize) -> Result<NewCheck, ApiError> {
-    let id =
-        if index == 0 { format!("service:{instance}") } else { format!("service:{instance}:{}", index + 1) };
+    let id = check_id(instance, index);
+    let name = body.text("Name", TEXT_BYTES_MAX)?.or(body.text("CheckID", TEXT_BYTES_MAX)?);
     let definition = CheckDefinition {
-        name: body.text("Name", TEXT_BYTES_MAX)?.unwrap_or(&id).to_owned(),
+        name: name.unwrap_or(&id).to_owned(),
         id: id.into(),
         notes: body.text("Notes", TEXT_BYTES_MAX)?.unwrap_or_default().to_owned(),
         kind: CheckKind::Ttl(STATIC_CHECK_TTL_MS),
@@ -102,7 +110,25 @@ fn static_check(body: Object<'_>, instance: &str, index: usize) -> Result<NewChe
     Ok(NewCheck { definition: Arc::new(definition), status: body.status()?.or(Some(CheckStatus::Critical)) })
 }
 
-/// Returns the static checks of `previous`, for a registration that replaces it and has no checks of its own.
+/// Replaces the check that has the name of `update`, or adds `update`. A sole check is also replaced if either one has no name.
+fn merge_check(checks: &mut Vec<NewCheck>, update: &NewCheck, instance: &str) {
+    let has_no_name = |check: &NewCheck| check.definition.name == check_id(instance, 0);
+    let index = match &checks[..] {
+        [sole] if has_no_name(sole) || has_no_name(update) => 0,
+        all => all.iter().position(|own| own.definition.name == update.definition.name).unwrap_or(all.len()),
+    };
+    let definition = CheckDefinition {
+        id: check_id(instance, index).into(),
+        ..CheckDefinition::clone(&update.definition)
+    };
+    let update = NewCheck { definition: Arc::new(definition), status: update.status };
+    match checks.get_mut(index) {
+        Some(replaced) => *replaced = update,
+        None => checks.push(update),
+    }
+}
+
+/// Returns the static checks of `previous`, for a registration that replaces it and has no list of checks.
 fn retained_checks(previous: &InstanceHealth, registration: &Registration) -> Vec<NewCheck> {
     // The registry passes on a status only if the name and address are unchanged. Rely on that where possible, so that a
     // concurrent change of the status is not overwritten.
