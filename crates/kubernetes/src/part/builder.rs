@@ -10,7 +10,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 
 use super::{
     cache::TranslationCache,
-    names::{entry_name, protection_marker},
+    names::{entry_name, protection_marker, service_content},
     output::{OwnedRoute, Part, ServerNameClaim},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
@@ -146,12 +146,7 @@ impl<'a> PartBuilder<'a> {
 
     /// Adds a service and returns its name.
     pub fn add_service(&mut self, label: &str, service: ServiceSpec) -> Result<String, String> {
-        // Leaving the defaults out of the hash keeps the name stable when a release adds a key.
-        let content = format!("{:?}", (service != ServiceSpec::default()).then_some(&service));
-        let name = self.accepted_name(
-            label,
-            &format_args!("{}", content.replace(" prefer_zone: None,", "").replace(", hold: None", "")),
-        )?;
+        let name = self.accepted_name(label, &format_args!("{}", service_content(&service)))?;
         self.part.document.services.insert(name.clone(), service);
         Ok(name)
     }
