@@ -29,7 +29,7 @@ pub struct SecretReference {
     /// The reason why the document holds a stand-in instead of the value. Such an entry must not run.
     pub failure: Option<String>,
     pub(crate) path: String,
-    pub(crate) value: Option<Secret>,
+    pub(crate) value: Option<Arc<Secret>>,
     pub(crate) file: Option<Arc<SecretFile>>,
 }
 
@@ -56,7 +56,7 @@ impl SecretReferences {
 
     /// Returns whether `lookup` returns another value for any secret than when the document was resolved.
     pub fn is_outdated(&self, lookup: impl Fn(&str) -> Option<Secret>) -> bool {
-        self.0.iter().any(|reference| lookup(&reference.name) != reference.value)
+        self.0.iter().any(|reference| lookup(&reference.name).as_ref() != reference.value.as_deref())
     }
 }
 

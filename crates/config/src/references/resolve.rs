@@ -1,6 +1,6 @@
 //! Replaces the references in a document's tree with the values of stored secrets, and removes escapes.
 
-use std::{borrow::Cow, collections::HashMap};
+use std::{borrow::Cow, collections::HashMap, sync::Arc};
 
 use super::slots::Slot;
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     yaml::{Node, Style, Value},
 };
 
-/// Maximum number of references in a document, which bounds the memory for the copies of their values.
+/// Maximum number of references in a document, which bounds the memory for the values that are copied into its tree.
 const REFERENCES_MAX: usize = 16_000;
 
 /// Returns the value of a stored secret, or the reason why it is unavailable.
@@ -24,6 +24,8 @@ pub(crate) struct Resolver<'a> {
     lookup: SecretLookup<'a>,
     /// The reason for each rejected value, by the key path of its reference.
     rejected: HashMap<String, String>,
+    /// The secrets that have been looked up. Thousands of references can share one large value, such as a bundle of CAs.
+    values: HashMap<String, Arc<Secret>>,
     found: Vec<SecretReference>,
     resolved: usize,
 }
@@ -39,7 +41,7 @@ struct Position {
 
 impl<'a> Resolver<'a> {
     pub(crate) fn new(lookup: SecretLookup<'a>) -> Self {
-        Self { lookup, rejected: HashMap::new(), found: Vec::new(), resolved: 0 }
+        Self { lookup, rejected: HashMap::new(), values: HashMap::new(), found: Vec::new(), resolved: 0 }
     }
 
     /// Creates a resolver that only finds references, for validation without access to the secrets.
@@ -115,12 +117,12 @@ impl<'a> Resolver<'a> {
             REFERENCES_MAX => {
                 Err(format!("the document has more than {REFERENCES_MAX} references to secrets"))
             }
-            _ => (self.lookup)(name),
+            _ => self.value_of(name),
         };
         self.resolved += usize::from(found.is_ok());
         let failure = match &found {
             Err(reason) => Some(reason.clone()),
-            Ok(Secret(value)) if position.slot.is_header() && utf8_header_value(value).is_err() => {
+            Ok(value) if position.slot.is_header() && utf8_header_value(&value.0).is_err() => {
                 Some(format!("the secret `{name}` cannot be used in a header, because it has several lines"))
             }
             Ok(_) => self.rejected.get(&position.path).cloned(),
@@ -136,12 +138,21 @@ impl<'a> Resolver<'a> {
             value: found.ok(),
             file: None,
         };
-        if let (Some(Secret(value)), None) = (&reference.value, &reference.failure) {
+        if let (Some(Secret(value)), None) = (reference.value.as_deref(), &reference.failure) {
             reference.file = position.slot.is_file().then(|| SecretFile::open(&reference.name, value));
             let text = reference.file.as_ref().map_or(value, |file| &file.path).clone();
             node.value = Value::Scalar { text, style: Style::Given };
         }
         self.found.push(reference);
+    }
+
+    fn value_of(&mut self, name: &str) -> Result<Arc<Secret>, String> {
+        if let Some(value) = self.values.get(name) {
+            return Ok(Arc::clone(value));
+        }
+        let value = Arc::new((self.lookup)(name)?);
+        self.values.insert(name.to_owned(), Arc::clone(&value));
+        Ok(value)
     }
 }
 
@@ -199,4 +210,21 @@ fn report_misplaced_reference(node: &Node, Position { slot, path, .. }: &Positio
         )
     };
     report.add_mistake(node.place, path, problem, Some(suggestion.into()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::yaml;
+
+    #[test]
+    fn the_references_to_one_secret_share_its_value() {
+        let text =
+            "services: { a: { tls: { ca_file: '${secret:ca}' } }, b: { tls: { ca_file: '${secret:ca}' } } }";
+        let root = yaml::parse(text).unwrap().unwrap();
+        let mut resolver = Resolver::new(&|_| Ok(Secret("a large bundle".into())));
+        resolver.resolve(&root, &Report::default());
+        let values = Vec::from_iter(resolver.take_references().0.into_iter().filter_map(|own| own.value));
+        assert!(values.len() == 2 && Arc::ptr_eq(&values[0], &values[1]));
+    }
 }
