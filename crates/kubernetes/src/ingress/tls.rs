@@ -1,9 +1,9 @@
 //! Translates the TLS settings of a host: its certificate, client authentication and passthrough.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use gogate_config::{
-    pem,
+    sha256,
     spec::{Credential, ServerNameSpec, ServiceSpec},
 };
 
@@ -39,8 +39,8 @@ pub(super) struct HostTls<'a> {
 
 struct ClientVerification {
     mode: ClientAuth,
-    /// The CA certificates, regardless of their order and their formatting.
-    authorities: BTreeSet<Vec<u8>>,
+    /// A hash of the CA certificates, regardless of their order and their formatting.
+    authorities: [u8; 32],
     ca: Credential,
 }
 
@@ -59,6 +59,13 @@ pub(super) fn translate<'a>(
     let requested_by =
         [source, parent].into_iter().flatten().flat_map(Host::ingresses).filter(|ingress| has_tls(ingress));
     let mut tls = HostTls { requested_by: requested_by.collect(), ..HostTls::default() };
+    // The host does not inherit the certificate of another namespace's wildcard, so a redirect would lead its clients to an invalid one.
+    let is_only_foreign = !host.ingresses().any(has_tls)
+        && tls.requested_by.iter().all(|ingress| Some(ingress.namespace()) != host.owner());
+    if is_only_foreign && !tls.requested_by.is_empty() && !default_certificate_may_cover(builder, &host.name)
+    {
+        tls.requested_by.clear();
+    }
     let mut entry = ServerNameSpec::default();
     if !host.is_redirect {
         add_client_auth(builder, host, &mut tls, &mut entry);
@@ -86,6 +93,16 @@ pub(super) fn translate<'a>(
     tls.entry = (!host.members.is_empty() && (is_below_wildcard || entry != ServerNameSpec::default()))
         .then_some(entry);
     tls
+}
+
+/// Returns `false` if there is no default certificate, or if it is valid only for other hosts. A Secret that is briefly unusable counts
+/// as covering the host, so that the host does not lose its redirect to HTTPS.
+fn default_certificate_may_cover(builder: &mut PartBuilder<'_>, host: &str) -> bool {
+    let Some(name) = builder.settings.default_certificate.clone() else { return false };
+    let secret = builder.contents(&ObjectId { kind: Kind::Secret, name }).ok();
+    secret
+        .and_then(|secret| secret.spec.certificate().ok())
+        .is_none_or(|certificate| certificate.covers(host))
 }
 
 fn has_tls(ingress: &Ingress<'_>) -> bool {
@@ -297,7 +314,7 @@ fn client_verification(
     ingress.warn(Reason::Differs, format!("annotation `{SECRET}`: {difference}"));
     if let Some(ca) = builder.retained_secret(&[ingress.reference(Kind::Secret, SECRET)?]) {
         // The certificates cannot be compared, so only Ingresses with the same Secret agree.
-        let authorities = BTreeSet::from([format!("{ca:?}").into_bytes()]);
+        let authorities = sha256(format!("{ca:?}").as_bytes());
         return Ok(Some(ClientVerification { mode, authorities, ca }));
     }
     let secret = ingress.referenced(builder, Kind::Secret, SECRET)?;
@@ -310,12 +327,7 @@ fn client_verification(
     let ca = builder
         .add_ca_bundle(std::slice::from_ref(&secret.id))
         .map_err(|problem| Denial::annotation(SECRET, problem))?;
-    let certificates = pem::certificates(secret.spec.value("ca.crt")?).map_err(|(problem, _)| problem)?;
-    Ok(Some(ClientVerification {
-        mode,
-        ca,
-        authorities: certificates.iter().map(|der| der.to_vec()).collect(),
-    }))
+    Ok(Some(ClientVerification { mode, ca, authorities: secret.spec.ca_bundle()?.authorities_hash }))
 }
 
 /// Returns the service that receives the host's TLS connections undecrypted.

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use gogate_config::{
-    pem,
     references::parse_secret_value,
     sha256_hex,
     spec::{AcmeSpec, CertificateSpec, Credential},
@@ -48,20 +47,22 @@ impl<'a> PartBuilder<'a> {
 
     /// Stores a value that was derived from `source`.
     pub fn add_secret(&mut self, source: &Object<Contents>, value: String) -> Result<Credential, String> {
-        self.add_labelled_secret(&source.id.name.to_string(), source, value)
+        let hash = sha256_hex(value.as_bytes());
+        self.add_labelled_secret(&source.id.name.to_string(), source, value, &hash)
     }
 
+    /// `hash` is the SHA-256 of `value`, in hexadecimal.
     fn add_labelled_secret(
         &mut self,
         label: &str,
         source: &Object<Contents>,
         value: String,
+        hash: &str,
     ) -> Result<Credential, String> {
         let id = &source.id;
         parse_secret_value(value.as_bytes()).map_err(|problem| format!("{id}: {}", problem.problem))?;
         // The UID salts the hash, so that the name does not help to guess a password.
-        let name =
-            self.accepted_name(&identifying_label(label), &(&source.uid, sha256_hex(value.as_bytes())))?;
+        let name = self.accepted_name(&identifying_label(label), &(&source.uid, hash))?;
         self.record_secret_owner(&name, self.owner.clone());
         if self.rejections.is_deferred(&name) {
             return Err(DEFERRED_SECRET.into());
@@ -184,13 +185,16 @@ impl<'a> PartBuilder<'a> {
             return Ok(retained);
         }
         let sources = ids.iter().map(|id| self.contents(id)).collect::<Result<Vec<_>, _>>()?;
-        let mut bundle = Vec::new();
+        let (mut texts, mut hashes) = (Vec::new(), Vec::new());
         for source in &sources {
-            let text = source.spec.value("ca.crt").and_then(check_ca_certificates);
-            bundle.push(text.map_err(|problem| format!("{}: {problem}", source.id))?);
+            let bundle = source.spec.ca_bundle().map_err(|problem| format!("{}: {problem}", source.id))?;
+            hashes.push(&bundle.text_hash);
+            texts.push(source.spec.value("ca.crt")?);
         }
         let first = sources.first().ok_or("no CA certificate is named")?;
-        self.add_labelled_secret(&label_of(ids), first, bundle.join("\n"))
+        let text = texts.join("\n");
+        let hash = if let [only] = hashes[..] { only.clone() } else { sha256_hex(text.as_bytes()) };
+        self.add_labelled_secret(&label_of(ids), first, text, &hash)
     }
 }
 
@@ -201,13 +205,4 @@ fn label_of(ids: &[ObjectId]) -> String {
         if id.kind == Kind::ConfigMap { format!("{}/configmap", id.name) } else { id.name.to_string() }
     };
     ids.iter().map(label).collect::<Vec<_>>().join("/")
-}
-
-/// Checks CA certificates as a node would, because a node's refusal would affect the whole listener.
-fn check_ca_certificates(text: &str) -> Result<&str, String> {
-    let mut roots = gogate_client::rustls::RootCertStore::empty();
-    for certificate in pem::certificates(text).map_err(|(problem, _)| problem)? {
-        roots.add(certificate).map_err(|error| format!("`ca.crt` is not a CA certificate: {error}"))?;
-    }
-    Ok(text)
 }

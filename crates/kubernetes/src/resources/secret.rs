@@ -1,8 +1,11 @@
 //! The contents of Secrets and ConfigMaps.
 
-use std::{collections::BTreeMap, sync::OnceLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::OnceLock,
+};
 
-use gogate_config::certificates::ValidatedCertificate;
+use gogate_config::{certificates::ValidatedCertificate, pem, sha256, sha256_hex};
 use k8s_openapi::ByteString;
 use serde::Deserialize;
 use serde_json::Value;
@@ -17,6 +20,29 @@ pub(crate) struct Contents {
     pub ignored_update: Option<String>,
     /// Checking a private key is too slow to repeat in every translation.
     certificate: OnceLock<Result<ValidatedCertificate, String>>,
+    /// Thousands of hosts can share one large bundle, so the bundle is checked only once too.
+    ca_bundle: OnceLock<Result<CaBundle, String>>,
+}
+
+/// The hashes of the valid CA certificates in the key `ca.crt`.
+pub(crate) struct CaBundle {
+    /// The hash of the text, in hexadecimal.
+    pub text_hash: String,
+    /// A hash that depends neither on the order of the certificates nor on their formatting.
+    pub authorities_hash: [u8; 32],
+}
+
+impl CaBundle {
+    /// Checks the certificates as a node would, because a node's refusal would affect the whole listener.
+    fn parse(text: &str) -> Result<Self, String> {
+        let (mut roots, mut hashes) = (gogate_client::rustls::RootCertStore::empty(), BTreeSet::new());
+        for certificate in pem::certificates(text).map_err(|(problem, _)| problem)? {
+            hashes.insert(sha256(&certificate));
+            roots.add(certificate).map_err(|error| format!("`ca.crt` is not a CA certificate: {error}"))?;
+        }
+        let authorities_hash = sha256(Vec::from_iter(hashes).as_flattened());
+        Ok(Self { text_hash: sha256_hex(text.as_bytes()), authorities_hash })
+    }
 }
 
 impl PartialEq for Contents {
@@ -47,7 +73,7 @@ impl Contents {
         let Err(problem) = self.certificate() else { return self };
         let pair = previous.data.iter().filter(|(key, _)| matches!(key.as_str(), "tls.crt" | "tls.key"));
         self.data.extend(pair.map(|(key, value)| (key.clone(), value.clone())));
-        Self { data: self.data, ignored_update: Some(problem), certificate: OnceLock::new() }
+        Self { data: self.data, ignored_update: Some(problem), ..Self::default() }
     }
 
     pub fn value(&self, key: &str) -> Result<&str, String> {
@@ -61,5 +87,10 @@ impl Contents {
                 .map_err(|(problem, _)| problem)
         };
         self.certificate.get_or_init(parse).as_ref().map_err(String::clone)
+    }
+
+    /// Parses and checks `ca.crt`.
+    pub fn ca_bundle(&self) -> Result<&CaBundle, String> {
+        self.ca_bundle.get_or_init(|| CaBundle::parse(self.value("ca.crt")?)).as_ref().map_err(String::clone)
     }
 }

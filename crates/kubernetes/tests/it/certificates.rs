@@ -1,6 +1,6 @@
 //! A host keeps its certificate and its routes while other objects add TLS settings or order certificates.
 
-use gogate_kubernetes::resources::Kind;
+use gogate_kubernetes::resources::{Kind, QualifiedName};
 use serde_json::{Value, json};
 
 use crate::{
@@ -181,5 +181,22 @@ fn a_challenge_precedes_the_redirect_of_a_server_snippet() {
         cluster.ingress("shop/web", "Prefix shop.test/ old", &[("server-snippet", snippet)]);
         cluster.ingress("shop/solver", &format!("Exact {challenge} new"), &[]);
         assert_eq!(cluster.targets([challenge]), ["new"], "{snippet}");
+    }
+}
+
+#[test]
+fn a_wildcard_redirects_the_host_of_another_namespace_only_if_the_default_certificate_covers_it() {
+    let mut cluster = cluster();
+    add_secret(&mut cluster, "shop/wildcard", &["*.shop.test"]);
+    add_secret(&mut cluster, "shop/unrelated", &["*.example.test"]);
+    add_ingress(&mut cluster, "shop/all", "*.shop.test/", &json!([{ "secretName": "wildcard" }]));
+    cluster.ingress("shop/app", "Prefix app.shop.test/ old", &[]);
+    cluster.ingress("rival/blog", "Prefix blog.shop.test/ old", &[]);
+    for (default, expected) in
+        [(None, false), (Some("unrelated"), false), (Some("wildcard"), true), (Some("missing"), true)]
+    {
+        cluster.settings.default_certificate = default.map(|name| QualifiedName::new("shop", name));
+        let redirects = |url| cluster.policy(url, "https_only") == true;
+        assert_eq!(["app.shop.test/", "blog.shop.test/"].map(redirects), [true, expected], "{default:?}");
     }
 }

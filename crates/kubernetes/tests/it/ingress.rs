@@ -226,8 +226,8 @@ fn a_setting_for_the_whole_host_is_reported_to_the_other_namespaces_on_that_host
     cluster.assert_warning("rival/a", "Differs", "shop/a has `ssl-passthrough`");
     cluster.assert_warning("shop/a", "Differs", "rival/a");
 
-    cluster.tls_ingress("shop/wildcard", "Prefix *.apps.test/ old", &[]);
-    cluster.ingress("rival/b", "Prefix b.apps.test/ old", &[]);
+    cluster.tls_ingress("shop/b", "Prefix b.apps.test/ old", &[]);
+    cluster.ingress("rival/b", "Prefix b.apps.test/x old", &[]);
     cluster.assert_warning("rival/b", "Differs", "redirects `b.apps.test` to HTTPS");
 
     cluster.ingress("shop/c", "Prefix c.test/ old", &[("server-snippet", "location /x { deny all; }")]);
