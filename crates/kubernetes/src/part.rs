@@ -15,6 +15,7 @@ mod backends;
 mod builder;
 mod cache;
 mod entries;
+mod gateway_growth;
 mod inherited;
 mod instance_limit;
 mod memory_budget;

@@ -65,6 +65,19 @@ struct AppliedPart {
     version: u64,
     /// An upper bound of the part's size, which saves measuring the whole part after each patch.
     size_max: Size,
+    /// The part as the gateway has reported it, if this controller has not applied the part itself. `part` is then a stand-in, which
+    /// fits only one translation.
+    reported: Option<Value>,
+}
+
+impl AppliedPart {
+    /// Returns the patch that turns this part into `new`, or `None` if no patch can do that.
+    fn patch_to(&mut self, new: &Part) -> Option<Value> {
+        if let Some(reported) = &self.reported {
+            self.part = base_for_patch(reported, new);
+        }
+        patch_between_parts(&self.part, new)
+    }
 }
 
 pub(super) struct DocumentSync<'a> {
@@ -169,7 +182,7 @@ impl<'a> DocumentSync<'a> {
             {
                 continue;
             }
-            let patch = self.applied.as_ref().and_then(|applied| patch_between_parts(&applied.part, &part));
+            let patch = self.applied.as_mut().and_then(|applied| applied.patch_to(&part));
             let changed = patch.as_ref().map_or_else(|| Size::of_part(&part), Size::of_patch);
             if self.reject_beyond_memory_budget(&part, changed).await?
                 || !self.secrets.store(&part, &mut self.gateway.rejections).await?
@@ -189,8 +202,8 @@ impl<'a> DocumentSync<'a> {
             self.gateway.rejections.active.record(&part);
             self.gateway.rejections.postponed_routes.forget_served(&part);
             let Part { document, routes, endpoint_sources, .. } = part;
-            self.applied =
-                Some(AppliedPart { part: Part { document, routes, ..Part::default() }, version, size_max });
+            let part = Part { document, routes, ..Part::default() };
+            self.applied = Some(AppliedPart { part, version, size_max, reported: None });
             self.instances.retain(&endpoint_sources).await?;
             // During a burst of changes, the pause leaves at least half of the thread's time to the watches.
             sleep(translation_time).await;
@@ -353,37 +366,39 @@ impl<'a> DocumentSync<'a> {
         }
         // The active part is unknown from here on, because a failed call may still take effect.
         let applied = self.applied.take();
-        let activation =
-            match patch.zip(applied.as_ref()) {
-                Some((patch, active)) => match self.admin.patch(&patch, active.version).await? {
-                    Ok(activation) => Ok(activation),
-                    Err(refusal) if refusal.is_out_of_memory() => {
-                        let is_lasting =
-                            self.lacks_memory_since.get_or_insert(started_at).elapsed() >= LASTING_SHORTAGE;
-                        let budget = self.memory.measure(self.admin).await?;
-                        let is_relieved = self.rejections_at_limit().await?.relieve_memory(
-                            &active.part,
-                            part,
-                            &patch,
-                            budget.map_or(0, MemoryBudget::excess_part_bytes),
-                            is_lasting,
-                        );
-                        self.applied = applied;
-                        // If a peak of traffic has caused the refusal, the objects that are left out fit again soon.
-                        self.next_reload = self.next_reload.min(started_at + LASTING_SHORTAGE);
-                        return if is_relieved { Ok(None) } else { Err(refusal.detail.into()) };
-                    }
-                    // Replacing the whole part repairs an operator's changes. If that needs too much memory, the patch's problems must do.
-                    Err(own) => self.admin.apply(&part.complete_document()).await?.map_err(|whole| {
+        let activation = match patch.zip(applied.as_ref()) {
+            Some((patch, active)) => match self.admin.patch(&patch, active.version).await? {
+                Ok(activation) => Ok(activation),
+                Err(refusal) if refusal.is_out_of_memory() => {
+                    let is_lasting =
+                        self.lacks_memory_since.get_or_insert(started_at).elapsed() >= LASTING_SHORTAGE;
+                    let budget = self.memory.measure(self.admin).await?;
+                    let is_relieved = self.rejections_at_limit().await?.relieve_memory(
+                        &active.part,
+                        part,
+                        &patch,
+                        budget.map_or(0, MemoryBudget::excess_part_bytes),
+                        is_lasting,
+                    );
+                    budget.filter(|_| is_relieved).inspect(|budget| self.memory.record_exhaustion(*budget));
+                    self.applied = applied;
+                    // If a peak of traffic has caused the refusal, the objects that are left out fit again soon.
+                    self.next_reload = self.next_reload.min(started_at + LASTING_SHORTAGE);
+                    return if is_relieved { Ok(None) } else { Err(refusal.detail.into()) };
+                }
+                // Replacing the whole part repairs an operator's changes. If that needs too much memory, the patch's problems must do.
+                Err(own) => {
+                    self.admin.apply(&part.complete_document()).await?.map_err(|whole| {
                         if whole.is_out_of_memory() && own.has_codes() { own } else { whole }
-                    }),
-                },
-                None => self.admin.apply(&part.complete_document()).await?,
-            };
+                    })
+                }
+            },
+            None => self.admin.apply(&part.complete_document()).await?,
+        };
         let activation = match activation {
             Ok(activation) => activation,
             Err(refusal) if refusal.is_out_of_memory() => {
-                return self.read_active_part(part, refusal).await.map(|()| None);
+                return self.read_active_part(refusal).await.map(|()| None);
             }
             Err(refusal) => {
                 if refusal
@@ -431,14 +446,14 @@ impl<'a> DocumentSync<'a> {
         Ok(rejections)
     }
 
-    /// Prepares a patch in place of the whole `part`, for which the nodes lack the memory. Fails if that has just been tried.
-    async fn read_active_part(&mut self, part: &Part, refusal: DocumentRefusal) -> SyncResult<()> {
+    /// Prepares a patch in place of the whole part, for which the nodes lack the memory. Fails if that has just been tried.
+    async fn read_active_part(&mut self, refusal: DocumentRefusal) -> SyncResult<()> {
         if std::mem::replace(&mut self.has_read_part, true) {
             return Err(refusal.detail.into());
         }
         let (active, version) = self.admin.active_part().await?;
         let size_max = Size::of_document(&active);
-        self.applied = Some(AppliedPart { part: base_for_patch(&active, part), version, size_max });
+        self.applied = Some(AppliedPart { part: Part::default(), version, size_max, reported: Some(active) });
         Ok(())
     }
 

@@ -16,10 +16,10 @@ use super::{
     service::{PortAllocator, manifest, service_name},
 };
 use crate::{
-    part::{PartBuilder, Rejections, values::check_server_name},
+    part::{FULL_MEMORY, PartBuilder, Rejections, values::check_server_name},
     resources::{
         Kind, ObjectId, QualifiedName,
-        gateway_api::{Address, ClientValidation, Gateway, ListenerSet},
+        gateway_api::{Address, ClientValidation, Gateway, Listener, ListenerSet},
         object::{Object, oldest_first},
         transport::Transport,
     },
@@ -84,7 +84,7 @@ impl<'a> GatewayInstance<'a> {
             client_certificate,
             refusal,
         };
-        for (owner, specs) in declarations {
+        for &(owner, specs) in &declarations {
             if let Some((set, _)) = gateway.listener_sets.iter().find(|(set, _)| set.id == *owner) {
                 builder.set_owner(*set);
             }
@@ -101,10 +101,13 @@ impl<'a> GatewayInstance<'a> {
                 let yields_host = listener.conflict.is_some()
                     || (listener.failure().is_some() && gateway.listeners.iter().any(serves_host));
                 let hostname = (!yields_host).then_some(spec.hostname.as_str());
+                let is_optional = *owner == object.id
+                    && !declarations.iter().flat_map(|(_, specs)| *specs).any(|other| is_wider(other, spec));
                 if listener.protocol.is_some()
-                    && let Err(message) = gateway.reserve_port(builder, allocator, listener.port(), hostname)
+                    && let Err(failure) =
+                        gateway.reserve_port(builder, allocator, listener.port(), hostname, is_optional)
                 {
-                    listener.refusal.get_or_insert(Failure::new("PortUnavailable", message));
+                    listener.refusal.get_or_insert(failure);
                 }
                 listener.refusal = listener.refusal.or_else(|| gateway.refusal.clone());
                 gateway.listeners.push(listener);
@@ -114,26 +117,37 @@ impl<'a> GatewayInstance<'a> {
     }
 
     /// Reserves a port and a host name. Unusable listeners do that too, so that a missing Secret or a conflict
-    /// neither releases the Gateway's address nor hands the host to another listener.
+    /// neither releases the Gateway's address nor hands the host to another listener. A host name that `is_optional`, because no
+    /// other listener would receive its requests, can wait for memory.
     fn reserve_port(
         &mut self,
-        builder: &PartBuilder<'_>,
+        builder: &mut PartBuilder<'_>,
         allocator: &mut PortAllocator<'_>,
         key: GatewayPort,
         hostname: Option<&'a str>,
-    ) -> Result<(), String> {
+        is_optional: bool,
+    ) -> Result<(), Failure> {
+        const UNAVAILABLE: &str = "PortUnavailable";
         let name = &self.object.id.name;
         let port = match self.ports.entry(key) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                let node_port = allocator
-                    .allocate(name, key)
-                    .ok_or("all ports in the controller's --gateway-ports are in use")?;
+                let node_port = allocator.allocate(name, key).ok_or_else(|| {
+                    Failure::new(UNAVAILABLE, "all ports in the controller's --gateway-ports are in use")
+                })?;
                 entry.insert(Port::new(name, key, node_port))
             }
         };
+        if hostname
+            .is_some_and(|name| is_optional && !builder.admit_optional_server_name(&port.listener_name, name))
+        {
+            return Err(Failure::new(
+                "Pending",
+                format!("the listener is not served yet, because {FULL_MEMORY}"),
+            ));
+        }
         port.hostnames.extend(hostname.filter(|name| name.is_empty() || check_server_name(name).is_ok()));
-        builder.check_listener(&port.listener_name)
+        builder.check_listener(&port.listener_name).map_err(|message| Failure::new(UNAVAILABLE, message))
     }
 
     /// Adds the Gateway's listeners to the document, and reports its Service and status.
@@ -256,6 +270,11 @@ impl<'a> GatewayInstance<'a> {
     fn listeners_of(&self, owner: &ObjectId) -> impl Iterator<Item = &ResolvedListener<'a>> {
         self.listeners.iter().filter(move |listener| listener.owner == owner)
     }
+}
+
+/// Returns whether `other` would receive the requests of `own` if `own` did not exist.
+fn is_wider(other: &Listener, own: &Listener) -> bool {
+    other.port == own.port && other.hostname != own.hostname && covers(&other.hostname, &own.hostname)
 }
 
 /// Policies apply only to routes. Ignoring the annotation would leave the routes without the intended protection.

@@ -1,6 +1,7 @@
 //! Decides which additions to the active part are left out when they exceed the [`MemoryBudget`].
 //!
-//! A new object without protections is left out as a whole. Any other object loses only its new routes, which are [`PostponedRoutes`].
+//! A new object without protections is left out as a whole. A served Gateway loses only its new listeners, and any other object only its
+//! new routes, which are [`PostponedRoutes`].
 //! Growth that cannot wait, such as a protection for a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the
 //! objects that have grown are left out.
 //!
@@ -15,6 +16,7 @@ use std::{
 use serde_json::Value;
 
 use super::{
+    gateway_growth::{GatewayGrowth, gateway_growth},
     limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_key_pair, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
@@ -47,6 +49,8 @@ enum Addition<'a> {
     LargerCertificate(&'a str),
     /// The server name that selects a certificate for this host of a served Ingress.
     ServerName(&'a str),
+    /// A new listener of a served Gateway, as the name of the gogate listener and the server name.
+    Listener(&'a str, &'a str),
 }
 
 /// The memory that each addition needs.
@@ -106,10 +110,12 @@ impl<'a> Comparison<'a, '_> {
     fn growth(
         &self,
         mut server_names: HashMap<&Owner, ServerNameGrowth<'a>>,
+        mut gateways: BTreeMap<&'a Owner, GatewayGrowth<'a>>,
     ) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
         let mut sizes = sizes_by_owner(self.part, self.document);
-        let new_gateways = self.served.new_gateways(self.part, self.document).into_iter();
-        sizes.extend(new_gateways.map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
+        let new_gateways = self.served.new_gateways(self.part, self.document);
+        gateways.retain(|owner, _| !new_gateways.contains_key(owner));
+        sizes.extend(new_gateways.into_iter().map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
         let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
         let mut listener_entries = listener_entries_by_owner(self.part, self.document);
         let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
@@ -162,6 +168,16 @@ impl<'a> Comparison<'a, '_> {
             additions.extend(name_additions);
             if added_bytes > 0 {
                 namespace.urgent.push(UrgentGrowth { owner, is_new, bytes: added_bytes });
+            }
+        }
+        for (owner, gateway) in gateways {
+            let namespace = namespaces.entry(&*owner.id.name.namespace).or_default();
+            namespace.size = namespace.size + Size::of_bytes(gateway.bytes);
+            additions.extend(gateway.postponable.into_iter().map(|(listener, name, bytes)| {
+                ((owner, Addition::Listener(listener, name)), memory_of_entries(Size::of_bytes(bytes)))
+            }));
+            if gateway.urgent_bytes > 0 {
+                namespace.urgent.push(UrgentGrowth { owner, is_new: false, bytes: gateway.urgent_bytes });
             }
         }
         (additions, namespaces)
@@ -230,15 +246,11 @@ impl Rejections {
     ) -> Option<MemoryBudget> {
         let (document, nothing) = (part.complete_document().to_json(), ServedEntries::default());
         let served = self.active.served_entries.as_ref().unwrap_or(&nothing);
-        let (mut additions, namespaces) = Comparison {
-            part,
-            document: &document,
-            served,
-            recent: &self.active.recent_entries,
-            postponed: &self.postponed_routes,
-        }
-        .growth(server_name_growth(part, &document, served, &self.active));
-        let occupied = overdrafts.measure_namespaces(part, &document, served, &self.active.recent_entries);
+        let (recent, postponed) = (&self.active.recent_entries, &self.postponed_routes);
+        let gateways = gateway_growth(part, &document, served, recent);
+        let occupied = overdrafts.measure_namespaces(part, &document, served, recent, &gateways);
+        let (mut additions, namespaces) = Comparison { part, document: &document, served, recent, postponed }
+            .growth(server_name_growth(part, &document, served, &self.active), gateways);
         budget.hold(self.held_memory());
         self.add_secrets(part, &mut additions, &mut budget);
         let is_small = |name: &str| namespaces.get(name).is_none_or(NamespaceGrowth::is_small);
@@ -351,6 +363,7 @@ impl Rejections {
             }
             Addition::Certificate(name) | Addition::LargerCertificate(name) => self.postpone_secret(name),
             Addition::ServerName(host) => self.postpone_server_name(host),
+            Addition::Listener(listener, name) => self.postpone_listener(listener, name),
         }
     }
 

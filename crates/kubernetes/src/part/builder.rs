@@ -113,6 +113,14 @@ impl<'a> PartBuilder<'a> {
         self.part.gateway_listeners.insert(Owner::of(gateway), names);
     }
 
+    /// Records that a listener can do without this server name. Returns `false` if the name must wait for memory.
+    pub fn admit_optional_server_name(&mut self, listener: &str, server_name: &str) -> bool {
+        let key = (listener.to_owned(), server_name.to_owned());
+        let is_admitted = !self.rejections.is_postponed_listener(&key);
+        self.part.optional_server_names.insert(key);
+        is_admitted
+    }
+
     /// Attributes the entry for a server name of a listener to the current owner.
     pub fn claim_server_name(&mut self, listener: &str, server_name: &str) {
         let (listener, server_name) = (listener.to_owned(), server_name.to_owned());

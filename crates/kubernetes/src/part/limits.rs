@@ -14,7 +14,7 @@ use super::{
     names::label_prefix_of,
     output::{OwnedRoute, Part},
     rejections::{Rejections, new_revision},
-    served::{Growth, ServedEntries},
+    served::{EntryId, Growth, ServedEntries},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -217,8 +217,9 @@ impl Rejections {
     /// are full. It loses the new objects of the namespaces that are large or have already lost others. Otherwise it displaces the newest
     /// large objects, which happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
     ///
-    /// A patch contains every changed listener as a whole. If server names make up most of the patch, only their objects are left out,
-    /// and in a lasting shortage also unchanged ones.
+    /// A patch contains every changed listener as a whole. If server names make up most of the patch, its size is not the fault of the
+    /// objects that have changed. It then loses its new objects, then its new certificates, and then the objects of large namespaces
+    /// that add a server name. In a lasting shortage, it displaces the namespace with the most server names.
     ///
     /// If the active part has `excess_bytes` more than the memory budget allows, no listener can change, however small the patch is. New
     /// certificates are then postponed, and other changes of a listener displace that many bytes of the largest namespace.
@@ -255,10 +256,13 @@ impl Rejections {
             let sum = by_namespace.entry(&owner.id.name.namespace).or_default();
             *sum = *sum + size;
         }
+        let is_of_large_namespace = |owner: &Owner| {
+            by_namespace
+                .get(&*owner.id.name.namespace)
+                .is_some_and(|size| !size.fits_into(SMALL_NAMESPACE_MAX))
+        };
         new.retain(|owner, _| {
-            let namespace = &owner.id.name.namespace;
-            self.oversized_namespaces.contains(namespace)
-                || by_namespace.get(&**namespace).is_some_and(|size| !size.fits_into(SMALL_NAMESPACE_MAX))
+            self.oversized_namespaces.contains(&owner.id.name.namespace) || is_of_large_namespace(owner)
         });
         if self.reject_larger_half(new) {
             return true;
@@ -269,9 +273,16 @@ impl Rejections {
                 || is_lasting
                     && self.reject_from_largest_namespace(sizes_by_owner(part, &document), excess_bytes);
         }
-        if resent.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes.max(patch_bytes / 2) {
-            changed.retain(|owner, _| resent.contains_key(owner));
-            return self.reject_larger_half(changed) || is_lasting && self.reject_larger_half(resent);
+        if patch_bytes > SMALL_NAMESPACE_MAX.bytes && resent.values().sum::<usize>() > patch_bytes / 2 {
+            let extending = self.owners_of_new_server_names(part);
+            changed.retain(|owner, _| extending.contains(owner));
+            let (mut served, new): (BTreeMap<_, _>, _) =
+                changed.into_iter().partition(|(owner, _)| growth_of(owner).is_served());
+            served.retain(|owner, _| is_of_large_namespace(owner));
+            return self.reject_larger_half(new)
+                || self.postpone_certificates(part)
+                || self.reject_larger_half(served)
+                || is_lasting && self.reject_larger_half(resent);
         }
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
             return self.reject_larger_half(changed);
@@ -279,6 +290,17 @@ impl Rejections {
         let size = Size::of_document(&document);
         let limit = Size { bytes: size.bytes.saturating_sub(patch_bytes), ..Size::PART_MAX };
         is_lasting && self.shrink_to(limit, part, &document, size)
+    }
+
+    /// Returns the objects that have a server name which the active part lacks.
+    fn owners_of_new_server_names<'a>(&self, part: &'a Part) -> HashSet<&'a Owner> {
+        let is_new = |listener: &str, name: &str| {
+            let id = EntryId::ServerName { listener: listener.to_owned(), name: name.to_owned() };
+            part.document.listeners.get(listener).is_some_and(|own| own.server_names.contains_key(name))
+                && self.active.served_entries.as_ref().is_none_or(|served| !served.bytes.contains_key(&id))
+        };
+        let names = server_name_owners(part).into_iter();
+        names.filter_map(|(owner, listener, name)| is_new(listener, name).then_some(owner)).collect()
     }
 
     /// Rejects objects with at least `bytes`. Each is the newest object of the namespace that is the largest at that point.

@@ -3,16 +3,18 @@
 //! Some growth cannot wait for free memory, such as a new protection for a served host. It comes out of the budget's reserve, which the
 //! renewals of all namespaces need too.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use serde_json::Value;
 
 use super::{
+    gateway_growth::GatewayGrowth,
     limits::server_name_owners,
     output::Part,
     recent_entries::RecentEntries,
     served::{EntryId, ServedEntries, label_of},
 };
+use crate::resources::object::Owner;
 
 /// The number of bytes by which the entries of one namespace may grow beyond the budget.
 pub(super) const OVERDRAFT_BYTES_MAX: usize = 64 << 10;
@@ -34,6 +36,7 @@ impl Overdrafts {
         document: &Value,
         served: &ServedEntries,
         recent: &RecentEntries,
+        gateways: &BTreeMap<&Owner, GatewayGrowth<'_>>,
     ) -> HashMap<String, usize> {
         let bytes_of = |id: &EntryId| recent.occupied_bytes_of(id, served);
         self.namespaces.retain(|id, _| bytes_of(id) > 0);
@@ -43,11 +46,16 @@ impl Overdrafts {
         let server_names = server_name_owners(part).into_iter().map(|(owner, listener, host)| {
             (EntryId::ServerName { listener: listener.to_owned(), name: host.to_owned() }, owner)
         });
-        let entries = routes.chain(server_names);
+        let of_gateways =
+            gateways.iter().flat_map(|(owner, own)| own.server_names.iter().map(|id| (id.clone(), *owner)));
+        let entries = routes.chain(server_names).chain(of_gateways);
         self.namespaces.extend(entries.map(|(id, owner)| (id, owner.id.name.namespace.clone())));
         let mut occupied = HashMap::<String, usize>::new();
         for (id, namespace) in &self.namespaces {
             *occupied.entry(namespace.clone()).or_default() += bytes_of(id);
+        }
+        for (owner, gateway) in gateways {
+            *occupied.entry(owner.id.name.namespace.clone()).or_default() += gateway.served_route_bytes;
         }
         occupied
     }

@@ -37,7 +37,7 @@ pub(crate) fn patch_between_parts(old: &Part, new: &Part) -> Option<Value> {
     Some(patch_with(route_changes(&old_routes, &new_routes)?, &old.document, &new.document))
 }
 
-/// Returns a stand-in for the `active` part, from which a patch to `new` or to a subset of `new` can be computed. An entry is a copy
+/// Returns a stand-in for the `active` part, from which a patch to `new` can be computed. An entry is a copy
 /// of that in `new` if both are equal, and otherwise empty, so that the patch replaces or removes it.
 pub(crate) fn base_for_patch(active: &Value, new: &Part) -> Part {
     fn section<T: Clone + Default>(key: &str, [active, new]: [&Value; 2], entries: &Map<T>) -> Map<T> {

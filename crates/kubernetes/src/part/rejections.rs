@@ -34,6 +34,8 @@ pub struct Rejections {
     pub(crate) postponed_routes: PostponedRoutes,
     /// The Ingress hosts that use the default certificate, because the nodes lack the memory for their server names.
     postponed_server_names: HashSet<String>,
+    /// The listeners of served Gateways for which the nodes lack the memory, each as a gogate listener and a server name.
+    postponed_listeners: HashSet<(String, String)>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
@@ -169,6 +171,16 @@ impl Rejections {
 
     pub(crate) fn is_postponed_server_name(&self, host: &str) -> bool {
         self.postponed_server_names.contains(host)
+    }
+
+    /// Returns `false` if the listener was already postponed.
+    pub(super) fn postpone_listener(&mut self, listener: &str, server_name: &str) -> bool {
+        self.revision = new_revision();
+        self.postponed_listeners.insert((listener.to_owned(), server_name.to_owned()))
+    }
+
+    pub(super) fn is_postponed_listener(&self, key: &(String, String)) -> bool {
+        self.postponed_listeners.contains(key)
     }
 
     pub(crate) fn has_oversized_objects(&self) -> bool {

@@ -66,6 +66,7 @@ impl PartBuilder<'_> {
             routes: _,
             endpoint_sources: _,
             gateway_listeners: _,
+            optional_server_names: _,
             secrets,
             referenced,
             assumed_outages,
@@ -76,7 +77,10 @@ impl PartBuilder<'_> {
         let own = &mut self.part;
         own.document.budgets.extend(document.budgets.clone());
         own.document.certificates.extend(document.certificates.clone());
-        own.secrets.extend(secrets.clone());
+        for (name, value) in secrets {
+            // Thousands of hosts can share one large value, which is copied only for the first.
+            own.secrets.entry(name.clone()).or_insert_with(|| value.clone());
+        }
         own.key_pairs.extend(key_pairs.iter().cloned());
         own.server_name_claims.extend_from_slice(server_name_claims);
         own.referenced.extend(referenced.iter().cloned());

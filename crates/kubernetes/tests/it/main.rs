@@ -11,6 +11,7 @@ mod gateways;
 mod harness;
 mod ingress;
 mod memory_budget;
+mod memory_of_gateways;
 mod memory_of_server_names;
 mod mock_servers;
 mod permissions;

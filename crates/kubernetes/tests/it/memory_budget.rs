@@ -54,7 +54,7 @@ fn servers_with_a_shop(prepare: impl FnOnce(&mut MockState)) -> MockServers {
     servers
 }
 
-fn renew_shop_certificate(state: &mut MockState) {
+pub fn renew_shop_certificate(state: &mut MockState) {
     state.objects.get_mut("secrets").unwrap()[0]["stringData"] = key_pair();
 }
 
@@ -681,7 +681,7 @@ fn remove(state: &mut MockState, kind: &str, name: &str) -> Value {
     objects.remove(objects.iter().position(|object| object["metadata"]["name"] == name).unwrap())
 }
 
-fn part_contains(state: &MockState, text: &str) -> bool {
+pub fn part_contains(state: &MockState, text: &str) -> bool {
     state.parts.last().unwrap().to_string().contains(text)
 }
 

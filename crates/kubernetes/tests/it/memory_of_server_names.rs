@@ -5,7 +5,10 @@ use serde_json::{Value, json};
 use crate::{
     capacity::add,
     ingress::fixture::manifest,
-    memory_budget::{certificate_of, full_servers, has_event, ingress, serves, set_customers},
+    memory_budget::{
+        certificate_of, full_servers, has_event, ingress, part_contains, renew_shop_certificate, serves,
+        set_customers,
+    },
     mock_servers::{MockServers, MockState},
     secret_store::key_pair,
 };
@@ -22,6 +25,15 @@ fn full_servers_with_many_hosts(prepare: impl FnOnce(&mut MockState)) -> MockSer
         }
         prepare(state);
     })
+}
+
+/// Gives the hosts of `saas/n0` such long names that their empty server names need 75 KiB.
+fn lengthen_hosts(state: &mut MockState) {
+    let domain = vec!["x".repeat(54); 4].join(".");
+    for (number, rule) in ingress(state, "n0")["spec"]["rules"].as_array_mut().unwrap().iter_mut().enumerate()
+    {
+        rule["host"] = json!(format!("c{number}.{domain}.shop.test"));
+    }
 }
 
 fn request_tls(state: &mut MockState) {
@@ -156,13 +168,7 @@ fn a_wildcard_is_charged_for_the_server_names_that_it_causes_in_another_namespac
 fn a_wildcard_whose_client_authentication_exceeds_the_overdraft_stays_out_when_it_is_tried_again() {
     let servers = full_servers_with_many_hosts(|state| {
         add_wildcard(state, Value::Null);
-        // The empty server names of these hosts need 75 KiB.
-        let domain = vec!["x".repeat(54); 4].join(".");
-        for (number, rule) in
-            ingress(state, "n0")["spec"]["rules"].as_array_mut().unwrap().iter_mut().enumerate()
-        {
-            rule["host"] = json!(format!("c{number}.{domain}.shop.test"));
-        }
+        lengthen_hosts(state);
     });
     let _controller = servers.start_controller();
     servers.update(|state| {
@@ -180,4 +186,25 @@ fn a_wildcard_whose_client_authentication_exceeds_the_overdraft_stays_out_when_i
     servers.update(|state| state.reported_bytes_max = Some(state.active_bytes() * 9 / 8));
     servers.wait_until(|state| serves(state, "blog.test"));
     servers.update(|state| assert_eq!(server_name_count(state), 1));
+}
+
+#[test]
+fn a_listener_that_needs_more_memory_than_estimated_postpones_a_renewal_but_removes_no_served_object() {
+    let servers = full_servers_with_many_hosts(|state| {
+        lengthen_hosts(state);
+        require_client_certificates(state, "saas", "n0");
+    });
+    let old = servers.update(|state| {
+        (state.reported_bytes_max, state.server_names_per_write_max) = (None, Some(100));
+        renew_shop_certificate(state);
+        ingress(state, "web")["metadata"]["annotations"] =
+            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
+        certificate_of(state, "shop-web.shop.test")
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "web", "the previous certificate is served"));
+    servers.update(|state| {
+        assert!(part_contains(state, "192.0.2.0/24") && server_name_count(state) == 301);
+        assert_eq!(certificate_of(state, "shop-web.shop.test"), old);
+    });
 }
