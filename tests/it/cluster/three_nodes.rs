@@ -38,16 +38,16 @@ fn instance_expiries_are_logged_once_and_summarized_after_twenty() {
     let cluster = TestCluster::start(NODES);
     // Spread the instances over many small services, because the leader delays the expiry of many instances
     // of one service.
+    // All instances register at once, so that more than twenty expire in one tick even if each write is slow.
+    let start = std::sync::Barrier::new(INSTANCES_PER_SERVICE * INSTANCES_PER_SERVICE);
     std::thread::scope(|scope| {
-        for service in 0..INSTANCES_PER_SERVICE {
-            let cluster = &cluster;
+        for index in 0..INSTANCES_PER_SERVICE * INSTANCES_PER_SERVICE {
+            let (cluster, start, service) = (&cluster, &start, index / INSTANCES_PER_SERVICE);
             scope.spawn(move || {
-                for number in 0..INSTANCES_PER_SERVICE {
-                    let id = format!("s{service}-{number}");
-                    let body =
-                        format!(r#"{{"id":"{id}","name":"s{service}","address":"10.0.0.1:80","ttl":"1s"}}"#);
-                    cluster.write_once(service % NODES, "POST", "/v1/services", &body, &[201]);
-                }
+                let body =
+                    format!(r#"{{"id":"s{index}","name":"s{service}","address":"10.0.0.1:80","ttl":"1s"}}"#);
+                start.wait();
+                cluster.write_once(service % NODES, "POST", "/v1/services", &body, &[201]);
             });
         }
     });
