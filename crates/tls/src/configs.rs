@@ -28,8 +28,11 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    alt_names::AltNameVerifier, client_trust::ClientCas, direct::DirectTrustVerifier,
-    no_clients::NoTrustedClients, shared_verifiers::shared_verifier,
+    alt_names::AltNameVerifier,
+    client_trust::ClientCas,
+    direct::DirectTrustVerifier,
+    no_clients::NoTrustedClients,
+    shared_verifiers::{shared_server_verifier, shared_verifier},
 };
 
 /// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
@@ -185,7 +188,9 @@ pub fn for_service(
 ) -> Result<Arc<ClientConfig>, Refusal> {
     let verifier: Arc<dyn ServerCertVerifier> = match ca {
         _ if !verify => Arc::new(NoVerification(provider())),
-        Some(ca) => Arc::new(direct_trust_verifier(server_verifier(Some(ca))?, ca)?),
+        Some(ca) => shared_server_verifier(ca, || {
+            Ok(Arc::new(direct_trust_verifier(server_verifier(Some(ca))?, ca)?))
+        })?,
         None => server_verifier(None)?,
     };
     client_config(verifier, own, protocols)

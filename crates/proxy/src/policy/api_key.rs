@@ -10,6 +10,7 @@ use gogate_config::{
     document::{self, ConsumerAccess, parse_api_key_lines},
     header_text::utf8_header_value,
     sha256,
+    weak_cache::WeakCache,
 };
 use gogate_consumers::Consumer;
 use gogate_http::worker::error::ProxyError;
@@ -21,7 +22,7 @@ use crate::{
         query_parameter_values, www_authenticate_value,
     },
     policy::consumer::Sender,
-    reloading::refresher::{ParsedContent, Refreshable, WatchedFiles},
+    reloading::refresher::{ParsedContent, Refreshable, SharedKeyList},
 };
 
 /// Maximum length of an API key. Longer keys are rejected without being hashed.
@@ -38,7 +39,7 @@ pub(super) struct ApiKey {
 #[derive(Debug)]
 enum ApiKeySource {
     Fixed(KeyIndex),
-    File(Arc<WatchedFiles<KeyIndex>>),
+    File(Arc<SharedKeyList<KeyIndex>>),
 }
 
 enum KeyOwner<'a> {
@@ -49,16 +50,17 @@ enum KeyOwner<'a> {
 }
 
 /// Key hashes with their names, sorted by hash.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct KeyIndex(Box<[([u8; 32], HeaderValue)]>);
 
 impl ApiKey {
     pub(super) fn new(policy: &document::ApiKey) -> Result<ApiKey, String> {
+        static KEYS_FILES: WeakCache<ParsedContent<KeyIndex>> = WeakCache::new();
         let keys = match &policy.keys_file {
             None => ApiKeySource::Fixed(KeyIndex::new(&policy.keys)),
-            Some(path) => {
-                ApiKeySource::File(WatchedFiles::open_key_list(path, || KeyIndex::new(&[]), parse_keys_file)?)
-            }
+            Some(path) => ApiKeySource::File(SharedKeyList::open_shared(path, &KEYS_FILES, |_, text| {
+                parse_keys_file(text)
+            })?),
         };
         let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
         Ok(ApiKey {
@@ -158,7 +160,7 @@ impl ApiKey {
         }
         let name = match &self.keys {
             ApiKeySource::Fixed(names) => names.find_name(key).cloned(),
-            ApiKeySource::File(file) => file.value().find_name(key).cloned(),
+            ApiKeySource::File(file) => file.value().value.find_name(key).cloned(),
         };
         name.map(KeyOwner::Name)
     }

@@ -12,6 +12,7 @@ use gogate_config::{
     document,
     header_text::utf8_header_value,
     password::{self, LineProblem, PasswordHash},
+    weak_cache::WeakCache,
 };
 use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue, header};
@@ -24,7 +25,7 @@ use crate::{
         },
         passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
     },
-    reloading::refresher::{ParsedContent, Refreshable, WatchedFiles},
+    reloading::refresher::{ParsedContent, Refreshable, SharedKeyList},
 };
 
 /// Longer passwords are rejected without being hashed.
@@ -47,18 +48,15 @@ type PasswordHashesByUser = BTreeMap<String, PasswordHash>;
 #[derive(Debug)]
 enum UserSource {
     Fixed(PasswordHashesByUser),
-    File(Arc<WatchedFiles<PasswordHashesByUser>>),
+    File(Arc<SharedKeyList<PasswordHashesByUser>>),
 }
 
 impl BasicAuth {
     pub(super) fn new(policy: &document::BasicAuth) -> Result<BasicAuth, String> {
+        static USERS_FILES: WeakCache<ParsedContent<PasswordHashesByUser>> = WeakCache::new();
         let users = match &policy.users_file {
             None => UserSource::Fixed(policy.users.clone()),
-            Some(path) => {
-                let file = path.display().to_string();
-                let parse = move |text: &str| parse_users(&file, text);
-                UserSource::File(WatchedFiles::open_key_list(path, BTreeMap::new, parse)?)
-            }
+            Some(path) => UserSource::File(SharedKeyList::open_shared(path, &USERS_FILES, parse_users)?),
         };
         Ok(BasicAuth {
             users,
@@ -95,7 +93,7 @@ impl BasicAuth {
             parse_basic_credentials(text).ok_or_else(|| wrong("the credentials are malformed"))?;
         let known = match &self.users {
             UserSource::Fixed(users) => find_password_hash(users, &user),
-            UserSource::File(file) => find_password_hash(&file.value(), &user),
+            UserSource::File(file) => find_password_hash(&file.value().value, &user),
         };
         let (hash, is_known) = known.ok_or_else(|| wrong(WRONG_CREDENTIALS_MESSAGE))?;
         if !passwords.verify(&user, PasswordAttempt { hash, is_known, password }, client, verified).await? {
@@ -176,6 +174,27 @@ mod tests {
         assert_eq!(parse_basic_credentials("YWRhOng"), Some(("ada".into(), b"x".to_vec())));
         assert_eq!(parse_basic_credentials("YWRhOng=="), None);
         assert_eq!(parse_basic_credentials("***"), None);
+    }
+
+    #[test]
+    fn policies_share_the_users_of_one_file_only_while_its_content_is_the_same() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let users_after_writing = |user: &str| {
+            std::fs::write(file.path(), format!("{user}:{BCRYPT_HASH}\n")).unwrap();
+            let text =
+                format!("policies: {{ a: {{ basic_auth: {{ users_file: {} }} }} }}", file.path().display());
+            let document = gogate_config::check::document(&text).unwrap();
+            let document::PolicyKind::BasicAuth(policy) = &document.policies["a"].kinds[0] else {
+                panic!("another policy")
+            };
+            let UserSource::File(users) = BasicAuth::new(policy).unwrap().users else {
+                panic!("no file is read")
+            };
+            Arc::clone(&users.value())
+        };
+        let [first, second, changed] = ["ada", "ada", "bob"].map(users_after_writing);
+        assert!(Arc::ptr_eq(&first, &second));
+        assert!(changed.value.keys().eq(["bob"]));
     }
 
     #[test]

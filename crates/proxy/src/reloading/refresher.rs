@@ -22,6 +22,7 @@ use gogate_config::{
     Refusal,
     named_file::{self, LOOK, Stamp},
     saved_text::Tolerance,
+    weak_cache::{WeakCache, source_hash},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -68,10 +69,14 @@ pub struct WatchedFiles<T> {
 }
 
 /// A parsed value, and the first problem if unusable entries were skipped.
+#[derive(Debug)]
 pub(crate) struct ParsedContent<T> {
     pub(crate) value: T,
     pub(crate) skipped: Option<Refusal>,
 }
+
+/// A file of keys or users whose parsed content is shared with the other policies that read the file.
+pub(crate) type SharedKeyList<T> = WatchedFiles<Arc<ParsedContent<T>>>;
 
 type ParseFn<T> = dyn Fn(&[String]) -> Result<ParsedContent<T>, Refusal> + Send + Sync;
 
@@ -115,6 +120,26 @@ impl<T> ParsedContent<T> {
     /// Wraps a value for which no entry was skipped.
     pub(crate) fn complete(value: T) -> Self {
         Self { value, skipped: None }
+    }
+}
+
+impl<T: Send + Sync + 'static> SharedKeyList<T> {
+    /// Like [`Self::open_key_list`], but parses each version of the file only once, because hundreds of policies can read one large
+    /// file. `parse` receives the file's name and its text, and must be the only function that fills `cache`.
+    pub(crate) fn open_shared(
+        path: &Path,
+        cache: &'static WeakCache<ParsedContent<T>>,
+        parse: fn(&str, &str) -> Result<ParsedContent<T>, Refusal>,
+    ) -> Result<Arc<Self>, String>
+    where
+        T: Default,
+    {
+        let file = path.display().to_string();
+        let empty = || Arc::new(ParsedContent::complete(T::default()));
+        Self::open_key_list(path, empty, move |text| {
+            let shared = cache.get_or_build(source_hash([&*file, text]), || parse(&file, text))?;
+            Ok(ParsedContent { skipped: shared.skipped.clone(), value: shared })
+        })
     }
 }
 
