@@ -161,7 +161,11 @@ impl<'a> GatewayInstance<'a> {
         }
         let names = self.ports.values().map(|port| port.listener_name.clone());
         builder.record_gateway_listeners(self.object, names.collect());
+        let own_ports = Vec::from_iter(self.listeners_of(&self.object.id).map(ResolvedListener::port));
         for (key, port) in self.ports {
+            if !own_ports.contains(&key) {
+                builder.record_listener_of_sets(port.listener_name.clone());
+            }
             let is_on_port = |listener: &&ResolvedListener<'_>| {
                 listener.port() == key && listener.protocol.is_some() && listener.conflict.is_none()
             };

@@ -56,16 +56,8 @@ pub(super) fn translate<'a>(
     let parent = host.name.match_indices('.').next().and_then(wildcard_above);
     let source = [Some(host), parent].into_iter().flatten().find(|host| host.ingresses().any(has_tls));
     let source = source.filter(|_| !host.name.is_empty());
-    let requested_by =
-        [source, parent].into_iter().flatten().flat_map(Host::ingresses).filter(|ingress| has_tls(ingress));
-    let mut tls = HostTls { requested_by: requested_by.collect(), ..HostTls::default() };
-    // The host does not inherit the certificate of another namespace's wildcard, so a redirect would lead its clients to an invalid one.
-    let is_only_foreign = !host.ingresses().any(has_tls)
-        && tls.requested_by.iter().all(|ingress| Some(ingress.namespace()) != host.owner());
-    if is_only_foreign && !tls.requested_by.is_empty() && !default_certificate_may_cover(builder, &host.name)
-    {
-        tls.requested_by.clear();
-    }
+    let mut tls =
+        HostTls { requested_by: ingresses_requesting_tls(builder, host, parent), ..HostTls::default() };
     let mut entry = ServerNameSpec::default();
     if !host.is_redirect {
         add_client_auth(builder, host, &mut tls, &mut entry);
@@ -93,6 +85,29 @@ pub(super) fn translate<'a>(
     tls.entry = (!host.members.is_empty() && (is_below_wildcard || entry != ServerNameSpec::default()))
         .then_some(entry);
     tls
+}
+
+/// Returns the Ingresses that request TLS for `host`, directly or through the `wildcard` above it. The host does not inherit the
+/// certificate of another namespace's wildcard. Such a wildcard therefore counts only if the host has another source of a certificate,
+/// because its redirect would otherwise lead clients to an invalid one.
+fn ingresses_requesting_tls<'a>(
+    builder: &mut PartBuilder<'_>,
+    host: &Host<'a>,
+    wildcard: Option<&Host<'a>>,
+) -> Vec<&'a Ingress<'a>> {
+    let with_tls = |host: Option<&Host<'a>>| {
+        Vec::from_iter(host.into_iter().flat_map(Host::ingresses).filter(|ingress| has_tls(ingress)))
+    };
+    let (mut requesting, inherited) =
+        (with_tls(Some(host).filter(|host| !host.name.is_empty())), with_tls(wildcard));
+    let is_of_owner = |ingress: &&Ingress<'_>| Some(ingress.namespace()) == host.owner();
+    if !inherited.is_empty()
+        && (requesting.iter().chain(&inherited).any(is_of_owner)
+            || default_certificate_may_cover(builder, &host.name))
+    {
+        requesting.extend(inherited);
+    }
+    requesting
 }
 
 /// Returns `false` if there is no default certificate, or if it is valid only for other hosts. A Secret that is briefly unusable counts

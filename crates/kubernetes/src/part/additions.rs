@@ -28,7 +28,7 @@ use super::{
     served::{Growth, ServedEntries, listener_entries_by_owner},
     server_names::{ServerNameGrowth, server_name_growth},
 };
-use crate::resources::object::Owner;
+use crate::resources::{Kind, object::Owner};
 
 /// The advice for the owner of a route or a Secret that is left out.
 pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unused hosts and paths, or ask the gateway's operator to raise its memory limit";
@@ -368,9 +368,12 @@ impl Rejections {
     }
 
     /// Rejects objects that have together grown by at least `bytes`. New objects come first, and then those that have grown most.
+    /// Served Gateways come last, because other teams' routes may depend on them.
     fn reject_urgent_growth(&mut self, objects: &[UrgentGrowth<'_>], mut bytes: usize) -> bool {
         let mut objects = Vec::from_iter(objects);
-        objects.sort_by_key(|object| Reverse((object.is_new, object.bytes)));
+        objects.sort_by_key(|object| {
+            Reverse((object.is_new, object.owner.id.kind != Kind::Gateway, object.bytes))
+        });
         let mut has_progress = false;
         for object in objects {
             if bytes == 0 {

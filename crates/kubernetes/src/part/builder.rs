@@ -113,6 +113,11 @@ impl<'a> PartBuilder<'a> {
         self.part.gateway_listeners.insert(Owner::of(gateway), names);
     }
 
+    /// Records that a listener exists only for ListenerSets, so that its size does not count against the Gateway's owner.
+    pub fn record_listener_of_sets(&mut self, name: String) {
+        self.part.listeners_of_sets.insert(name);
+    }
+
     /// Records that a listener can do without this server name. Returns `false` if the name must wait for memory.
     pub fn admit_optional_server_name(&mut self, listener: &str, server_name: &str) -> bool {
         let key = (listener.to_owned(), server_name.to_owned());

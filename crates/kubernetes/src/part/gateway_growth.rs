@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde_json::Value;
 
 use super::{
-    limits::ENTRY_OVERHEAD_BYTES,
     names::namespace_of_entry,
     output::Part,
     recent_entries::RecentEntries,
-    served::{EntryId, ServedEntries},
+    served::{ENTRY_OVERHEAD_BYTES, EntryId, ServedEntries},
 };
 use crate::resources::object::Owner;
 
@@ -41,9 +40,8 @@ pub(super) fn gateway_growth<'a>(
     let mut lost_names = count_lost_server_names(part, served);
     let (mut gateways, mut owners) = (BTreeMap::<_, GatewayGrowth<'_>>::new(), HashMap::new());
     for (owner, listeners) in &part.gateway_listeners {
-        for (listener, spec) in
-            listeners.iter().filter_map(|name| part.document.listeners.get_key_value(name))
-        {
+        let own = listeners.iter().filter(|name| !part.listeners_of_sets.contains(*name));
+        for (listener, spec) in own.filter_map(|name| part.document.listeners.get_key_value(name)) {
             owners.insert(listener, &**owner);
             let growth = gateways.entry(&**owner).or_default();
             let port_bytes = bytes_without_server_names(&document["listeners"][listener]) + listener.len();

@@ -11,10 +11,11 @@ use gogate_config::TEXT_BYTES_MAX;
 use serde_json::Value;
 
 use super::{
+    gateway_growth::gateway_growth,
     names::label_prefix_of,
     output::{OwnedRoute, Part},
     rejections::{Rejections, new_revision},
-    served::{EntryId, Growth, ServedEntries},
+    served::{ENTRY_OVERHEAD_BYTES, EntryId, Growth, ServedEntries},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -27,9 +28,6 @@ pub(crate) const SECRETS_BEFORE_FORMAT_8_MAX: usize = 1800;
 /// The number of routes that the objects of one namespace may expand to. More would not fit into the part, and this limit
 /// protects the controller's memory because it applies before the routes are generated.
 const NAMESPACE_ROUTES_MAX: usize = 30_000;
-
-/// The gateway stores an entry with about this many bytes more than its JSON has, most of them for the name of the part.
-pub(super) const ENTRY_OVERHEAD_BYTES: usize = 24;
 
 /// The objects of a namespace count as small until they have this size together.
 pub(super) const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100, expressions: 32 };
@@ -367,15 +365,32 @@ impl Rejections {
     fn reject_new_gateways(&mut self, part: &Part, document: &Value, claims: &[Claim<'_>]) -> bool {
         let Some(served) = &self.active.served_entries else { return false };
         let mut gateways = served.new_gateways(part, document);
-        let mut by_namespace = HashMap::<&str, usize>::new();
-        let of_gateways = gateways.iter().map(|(&owner, bytes)| (&*owner.id.name.namespace, *bytes));
-        for (namespace, bytes) in
-            claims.iter().map(|claim| (claim.namespace, claim.size.bytes)).chain(of_gateways)
-        {
-            *by_namespace.entry(namespace).or_default() += bytes;
-        }
-        gateways.retain(|owner, _| by_namespace[&*owner.id.name.namespace] > SMALL_NAMESPACE_MAX.bytes);
+        let large = large_namespaces(claims, gateways.iter().map(|(owner, bytes)| (*owner, *bytes)));
+        gateways.retain(|owner, _| large.contains(&*owner.id.name.namespace));
         self.reject_larger_half(gateways)
+    }
+
+    /// Postpones the listeners that large namespaces add to served Gateways. If no listener can wait and `may_reject` is set, half of
+    /// these Gateways are rejected instead. Returns whether anything was left out.
+    fn restrict_grown_gateways(
+        &mut self,
+        part: &Part,
+        document: &Value,
+        claims: &[Claim<'_>],
+        may_reject: bool,
+    ) -> bool {
+        let Some(served) = &self.active.served_entries else { return false };
+        let mut gateways = gateway_growth(part, document, served, &self.active.recent_entries);
+        let large = large_namespaces(claims, gateways.iter().map(|(owner, own)| (*owner, own.bytes)));
+        let new = served.new_gateways(part, document);
+        gateways.retain(|owner, _| large.contains(&*owner.id.name.namespace) && !new.contains_key(owner));
+        let mut has_progress = false;
+        for (listener, name, _) in gateways.values().flat_map(|own| &own.postponable) {
+            has_progress |= self.postpone_listener(listener, name);
+        }
+        let grown =
+            gateways.iter().map(|(owner, own)| (*owner, own.urgent_bytes)).filter(|(_, bytes)| *bytes > 0);
+        has_progress || may_reject && self.reject_larger_half(grown.collect())
     }
 
     fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
@@ -395,12 +410,39 @@ impl Rejections {
         {
             return true;
         }
+        let displaces_unchanged = excess.iter().any(|index| claims[*index].growth == Growth::None);
+        if excess.iter().all(|index| claims[*index].growth.is_served())
+            && self.restrict_grown_gateways(part, document, &claims, displaces_unchanged)
+        {
+            return true;
+        }
+        // The objects that are new or have grown much go first, because the next attempt may show that the others fit after all.
+        let has_new = excess.iter().any(|index| !claims[*index].growth.is_served());
         let mut has_progress = false;
-        for index in excess {
+        for index in excess.into_iter().filter(|index| !has_new || !claims[*index].growth.is_served()) {
             has_progress |= self.record_oversized(sizes[index].0);
         }
         has_progress
     }
+}
+
+/// Returns the namespaces that are not small, given the size of each Gateway.
+fn large_namespaces<'a>(
+    claims: &[Claim<'a>],
+    gateways: impl Iterator<Item = (&'a Owner, usize)>,
+) -> HashSet<&'a str> {
+    let mut by_namespace = HashMap::<&str, usize>::new();
+    let of_gateways = gateways.map(|(owner, bytes)| (&*owner.id.name.namespace, bytes));
+    for (namespace, bytes) in
+        claims.iter().map(|claim| (claim.namespace, claim.size.bytes)).chain(of_gateways)
+    {
+        *by_namespace.entry(namespace).or_default() += bytes;
+    }
+    by_namespace
+        .into_iter()
+        .filter(|(_, bytes)| *bytes > SMALL_NAMESPACE_MAX.bytes)
+        .map(|(name, _)| name)
+        .collect()
 }
 
 /// Returns the size of the routes that `patch` sets for each object.
@@ -530,7 +572,7 @@ pub(super) fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&
 mod tests {
     use std::sync::Arc;
 
-    use gogate_config::spec::{ListenerSpec, RouteSpec};
+    use gogate_config::spec::{ListenerSpec, RouteSpec, ServerNameSpec};
     use kube::core::ObjectMeta;
     use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -620,6 +662,34 @@ mod tests {
         part.gateway_listeners.insert(gateway, vec!["new".into()]);
         assert!(rejections.shrink_to_limit(&part));
         assert_eq!(rejections.oversized_namespaces, HashSet::from(["gateway".to_owned()]));
+    }
+
+    #[test]
+    fn the_new_listeners_of_a_served_gateway_displace_no_served_route() {
+        for is_optional in [true, false] {
+            let spec = RouteSpec {
+                name: Some(entry_name("shop/web", &())),
+                listeners: vec!["x".repeat(7 << 20)],
+                ..RouteSpec::default()
+            };
+            let route = Arc::new(OwnedRoute { spec, owner: Some(owner("shop")) });
+            let mut part = Part { routes: vec![route], ..Part::default() };
+            part.document.listeners.insert(
+                "edge".into(),
+                ListenerSpec { address: Some(":443".into()), ..ListenerSpec::default() },
+            );
+            part.gateway_listeners.insert(owner("gateway"), vec!["edge".into()]);
+            let mut rejections = Rejections::default();
+            rejections.active.served_entries = Some(ServedEntries::of(&part.complete_document().to_json()));
+            let entry =
+                ServerNameSpec { certificates: vec!["x".repeat(2 << 20)], ..ServerNameSpec::default() };
+            part.document.listeners["edge"].server_names.insert("new.test".into(), entry);
+            let key = ("edge".to_owned(), "new.test".to_owned());
+            part.optional_server_names.extend(is_optional.then(|| key.clone()));
+            assert!(rejections.shrink_to_limit(&part));
+            assert_eq!(rejections.is_postponed_listener(&key), is_optional);
+            assert!(rejections.oversized_namespaces.iter().eq((!is_optional).then_some("gateway")));
+        }
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub struct Part {
     pub(crate) server_name_claims: Vec<ServerNameClaim>,
     /// The names of each Gateway's listeners.
     pub(crate) gateway_listeners: BTreeMap<Arc<Owner>, Vec<String>>,
+    /// The listeners for the ports that only ListenerSets declare.
+    pub(crate) listeners_of_sets: BTreeSet<String>,
     /// The host names of a Gateway's own listeners whose requests no wider listener would receive, each after the name of its gogate listener.
     pub(crate) optional_server_names: BTreeSet<(String, String)>,
 }

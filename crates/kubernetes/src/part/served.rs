@@ -12,6 +12,9 @@ use serde_json::Value;
 use super::output::{Part, ServerNameClaim};
 use crate::resources::object::Owner;
 
+/// The gateway stores an entry with about this many bytes more than its JSON has, most of them for the name of the part.
+pub(super) const ENTRY_OVERHEAD_BYTES: usize = 24;
+
 /// The objects of one namespace may grow by this many bytes in one change before they compete with the new objects.
 const MODEST_GROWTH_BYTES_MAX: usize = 64 << 10;
 

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::{
     active::ActiveDocument,
-    limits::{ENTRY_OVERHEAD_BYTES, server_name_owners},
+    limits::server_name_owners,
     output::Part,
     postponed_routes::wider_hosts,
-    served::{EntryId, ServedEntries},
+    served::{ENTRY_OVERHEAD_BYTES, EntryId, ServedEntries},
 };
 use crate::resources::{Kind, object::Owner};
 

@@ -66,6 +66,7 @@ impl PartBuilder<'_> {
             routes: _,
             endpoint_sources: _,
             gateway_listeners: _,
+            listeners_of_sets: _,
             optional_server_names: _,
             secrets,
             referenced,

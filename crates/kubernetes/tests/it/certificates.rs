@@ -200,3 +200,14 @@ fn a_wildcard_redirects_the_host_of_another_namespace_only_if_the_default_certif
         assert_eq!(["app.shop.test/", "blog.shop.test/"].map(redirects), [true, expected], "{default:?}");
     }
 }
+
+#[test]
+fn a_third_teams_tls_does_not_make_a_foreign_wildcard_redirect_the_older_paths_of_a_host() {
+    let mut cluster = cluster();
+    add_secret(&mut cluster, "platform/wildcard", &["*.shop.test"]);
+    add_ingress(&mut cluster, "platform/all", "*.shop.test/", &json!([{ "secretName": "wildcard" }]));
+    cluster.ingress("shop/app", "Prefix app.shop.test/ old", &[]);
+    add_ingress(&mut cluster, "rival/blog", "app.shop.test/blog", &json!([{ "secretName": "missing" }]));
+    let redirects = |url| cluster.policy(url, "https_only") == true;
+    assert_eq!(["app.shop.test/", "app.shop.test/blog"].map(redirects), [false, true]);
+}

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     capacity::add,
-    memory_budget::{full_servers, part_contains, serves},
+    memory_budget::{full_servers, part_contains, renew_shop_certificate, serves},
     mock_servers::{MockServers, MockState},
 };
 
@@ -81,5 +81,27 @@ fn listeners_below_wildcards_exceed_the_budget_only_by_the_overdraft_of_their_na
             (0..GATEWAYS).filter(|number| part_contains(state, &format!("customer0.g{number}.test"))).count();
         assert!((1..GATEWAYS * 3 / 4).contains(&grown), "{grown}");
         assert!(serves(state, "shop-web.shop.test"));
+    });
+}
+
+#[test]
+fn the_new_ports_of_listener_sets_do_not_count_against_their_gateway() {
+    let servers = full_servers_with_gateways(0);
+    servers.update(|state| {
+        for set in 0..8 {
+            let listener = |number: u16| {
+                let (port, hostname) = (1000 + set * 64 + number, format!("c{number}.set{set}.test"));
+                json!({ "name": format!("l{number}"), "protocol": "TLS", "port": port, "hostname": hostname, "tls": { "mode": "Passthrough" } })
+            };
+            let spec = json!({ "parentRef": { "name": "edge" }, "listeners": Vec::from_iter((0..64).map(listener)) });
+            add(state, "listenersets", &format!("shop/set{set}"), json!({ "spec": spec }));
+        }
+        renew_shop_certificate(state);
+    });
+    let versions = servers.update(|state| state.parts.len());
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.len() > versions);
+    servers.update(|state| {
+        assert!(part_contains(state, "k8s.shop.edge.80.") && !part_contains(state, ".set7.test"));
     });
 }
