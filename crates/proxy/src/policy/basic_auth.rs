@@ -190,7 +190,7 @@ mod tests {
             let UserSource::File(users) = BasicAuth::new(policy).unwrap().users else {
                 panic!("no file is read")
             };
-            Arc::clone(&users.value())
+            Arc::clone(&**users.value())
         };
         let [first, second, changed] = ["ada", "ada", "bob"].map(users_after_writing);
         assert!(Arc::ptr_eq(&first, &second));
