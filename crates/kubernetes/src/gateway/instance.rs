@@ -16,7 +16,7 @@ use super::{
     service::{PortAllocator, manifest, service_name},
 };
 use crate::{
-    part::{FULL_MEMORY, PartBuilder, Rejections, values::check_server_name},
+    part::{PartBuilder, Rejections, values::check_server_name},
     resources::{
         Kind, ObjectId, QualifiedName,
         gateway_api::{Address, ClientValidation, Gateway, Listener, ListenerSet},
@@ -143,7 +143,8 @@ impl<'a> GatewayInstance<'a> {
         {
             return Err(Failure::new(
                 "Pending",
-                format!("the listener is not served yet, because {FULL_MEMORY}"),
+                "the listener is not served yet, because the gateway's memory or the controller's part of the document is full; \
+                 remove unused hosts and paths, or ask the gateway's operator",
             ));
         }
         port.hostnames.extend(hostname.filter(|name| name.is_empty() || check_server_name(name).is_ok()));

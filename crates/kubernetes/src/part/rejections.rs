@@ -184,7 +184,10 @@ impl Rejections {
     }
 
     pub(crate) fn has_oversized_objects(&self) -> bool {
-        !self.oversized.is_empty() || self.has_excess_expressions || !self.postponed_routes.is_empty()
+        !self.oversized.is_empty()
+            || self.has_excess_expressions
+            || !self.postponed_routes.is_empty()
+            || !self.postponed_listeners.is_empty()
     }
 
     pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {
