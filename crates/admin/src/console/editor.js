@@ -22,6 +22,8 @@ const LONG = 40_000;
 /** The field, and the text that it is known to have. */
 let shown = { area: null, text: null };
 let timer = 0;
+/** Passes the field's latest input to the page, if `timer` has not done that yet. */
+let takePendingInput = () => {};
 let isOpening = false;
 /** The problems of the text, each with its `line`, or undefined. */
 let marked;
@@ -29,6 +31,9 @@ let marked;
 let painted = [];
 
 const resizes = new ResizeObserver(() => paint());
+
+// A busy tab can be reloaded before `timer` fires, and the saved draft would then lack the last input.
+window.addEventListener('pagehide', () => takePendingInput());
 
 /** `fill` gives it its text once it is drawn. Without `oninput` it cannot be changed; `draw` draws the page anew. */
 export function editor({ label, text, isChanged, problems, oninput, draw }) {
@@ -52,9 +57,10 @@ function field(common, oninput) {
     oninput(shown.text);
   };
   // Some ways to insert a text have an event for each of its lines.
-  const takeSoon = (event) => {
+  const takeSoon = ({ target }) => {
+    takePendingInput = () => take({ target });
     clearTimeout(timer);
-    timer = setTimeout(take, 0, { target: event.target });
+    timer = setTimeout(takePendingInput, 0);
   };
   const handlers = { oninput: oninput ? takeSoon : null, onchange: oninput ? take : null };
   return h('textarea', { ...common, wrap: 'off', spellcheck: 'false', autocapitalize: 'off', readonly: !oninput, ...handlers });
