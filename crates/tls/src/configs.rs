@@ -28,11 +28,12 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    alt_names::AltNameVerifier,
     client_trust::ClientCas,
     direct::DirectTrustVerifier,
     no_clients::NoTrustedClients,
-    shared_verifiers::{shared_server_verifier, shared_verifier},
+    service_trust::{ServiceTrust, root_store},
+    service_verifier::ServiceVerifier,
+    shared_verifiers::shared_verifier,
 };
 
 /// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
@@ -186,12 +187,10 @@ pub fn for_service(
     own: Option<ValidatedCertificate>,
     protocols: &[&str],
 ) -> Result<Arc<ClientConfig>, Refusal> {
-    let verifier: Arc<dyn ServerCertVerifier> = match ca {
-        _ if !verify => Arc::new(NoVerification(provider())),
-        Some(ca) => shared_server_verifier(ca, || {
-            Ok(Arc::new(direct_trust_verifier(server_verifier(Some(ca))?, ca)?))
-        })?,
-        None => server_verifier(None)?,
+    let verifier: Arc<dyn ServerCertVerifier> = if verify {
+        Arc::new(ServiceVerifier { trust: ServiceTrust::of(ca, provider())?, alt_names: None })
+    } else {
+        Arc::new(NoVerification(provider()))
     };
     client_config(verifier, own, protocols)
 }
@@ -203,22 +202,14 @@ pub fn for_service_with_alt_names(
     own: Option<ValidatedCertificate>,
     protocols: &[&str],
 ) -> Result<Arc<ClientConfig>, Refusal> {
-    let trust = DirectTrustVerifier {
-        webpki: server_verifier(ca)?,
-        cas: ca.map(pem::certificates).transpose()?.unwrap_or_default(),
-        algorithms: provider().signature_verification_algorithms,
-    };
-    let verifier = AltNameVerifier { roots: trusted_roots(ca)?.into(), trust, names: names.to_vec() };
+    let verifier =
+        ServiceVerifier { trust: ServiceTrust::of(ca, provider())?, alt_names: Some(names.to_vec()) };
     client_config(Arc::new(verifier), own, protocols)
 }
 
-fn trusted_roots(ca: Option<&str>) -> Result<RootCertStore, Refusal> {
-    ca.map_or_else(|| system_roots().map_err(|error| (error, None)), root_store)
-}
-
-/// Builds a server verifier from the PEM certificates in `ca`, or else from the system's CAs.
-fn server_verifier(ca: Option<&str>) -> Result<Arc<WebPkiServerVerifier>, Refusal> {
-    let roots = trusted_roots(ca)?;
+/// Builds a server verifier from the PEM certificates in `cas`, which trusts no certificate directly.
+fn server_verifier(cas: &str) -> Result<Arc<WebPkiServerVerifier>, Refusal> {
+    let roots = root_store(cas)?;
     let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
     verifier.build().map_err(|error| (error.to_string(), None))
 }
@@ -278,14 +269,6 @@ impl ServerCertVerifier for NoVerification {
     }
 }
 
-fn root_store(cas: &str) -> Result<RootCertStore, Refusal> {
-    let mut roots = RootCertStore::empty();
-    for ca in pem::certificates(cas)? {
-        roots.add(ca).map_err(|error| (format!("a certificate in it is no CA: {error}"), None))?;
-    }
-    Ok(roots)
-}
-
 /// Builds a client configuration that trusts only the CA file `ca`. `own` names the client's certificate and
 /// key files.
 ///
@@ -298,7 +281,7 @@ pub fn client(
 ) -> Result<Arc<ClientConfig>, String> {
     let own = own.map(|(cert, key)| certified(cert, key)).transpose()?;
     let cas = read_text(ca)?;
-    let config = server_verifier(Some(&cas)).and_then(|verifier| client_config(verifier, own, protocols));
+    let config = server_verifier(&cas).and_then(|verifier| client_config(verifier, own, protocols));
     config.map_err(|refusal| file_error(&[ca], refusal))
 }
 
@@ -324,7 +307,7 @@ pub(crate) fn for_external_server(is_https: bool, ca_file: Option<&Path>) -> Res
         (true, Some(file)) => {
             let cas = named_file::read(file, CA_BYTES_MAX);
             let (cas, _) = cas.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
-            let config = server_verifier(Some(&cas)).and_then(|verifier| client_config(verifier, None, &[]));
+            let config = server_verifier(&cas).and_then(|verifier| client_config(verifier, None, &[]));
             config.map_err(|refusal| file_error(&[file], refusal))?
         }
         // Do not load CAs for plain HTTP, because a minimal container may have none.
@@ -340,7 +323,7 @@ pub(crate) fn for_external_server(is_https: bool, ca_file: Option<&Path>) -> Res
 /// Returns the cipher suites and key exchange groups in the server's order of preference. AES-128 comes
 /// first, because it is secure and cheapest. The groups match the key shares that clients send first, which
 /// avoids a `HelloRetryRequest`.
-fn provider() -> Arc<CryptoProvider> {
+pub(super) fn provider() -> Arc<CryptoProvider> {
     let kx_groups = vec![
         aws_lc_rs::kx_group::X25519MLKEM768,
         aws_lc_rs::kx_group::X25519,
@@ -358,21 +341,6 @@ fn provider() -> Arc<CryptoProvider> {
         )
     });
     Arc::new(CryptoProvider { kx_groups, cipher_suites, ..default })
-}
-
-/// Loads the CAs from `SSL_CERT_FILE` and `SSL_CERT_DIR`, or else from the distribution's trust store.
-fn system_roots() -> Result<RootCertStore, String> {
-    let found = rustls_native_certs::load_native_certs();
-    let mut roots = RootCertStore::empty();
-    // Skip invalid certificates, so that one bad CA does not disable the others.
-    roots.add_parsable_certificates(found.certs);
-    if !roots.is_empty() {
-        return Ok(roots);
-    }
-    let reason = found.errors.first().map_or_else(String::new, |error| format!(" ({error})"));
-    Err(format!(
-        "this system trusts no CA{reason}: install ca-certificates, set SSL_CERT_FILE, or name a `ca_file`"
-    ))
 }
 
 /// Loads a certificate chain and its key from PEM files.

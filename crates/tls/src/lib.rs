@@ -8,7 +8,6 @@
 
 #![forbid(unsafe_code)]
 
-mod alt_names;
 mod client_trust;
 mod configs;
 mod direct;
@@ -16,6 +15,8 @@ pub mod http_client;
 pub mod jose;
 mod no_clients;
 pub mod self_signed;
+mod service_trust;
+mod service_verifier;
 mod shared_verifiers;
 mod subject;
 

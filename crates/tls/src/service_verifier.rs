@@ -1,11 +1,10 @@
-//! Verifies a service's certificate against `subject_alt_names` instead of the name that was sent as SNI.
+//! Verifies a service's certificate against the name that was sent as SNI, or against `subject_alt_names` instead.
 
 use std::sync::Arc;
 
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, Error, SignatureScheme,
     client::{
-        WebPkiServerVerifier,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
     },
@@ -14,14 +13,13 @@ use tokio_rustls::rustls::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::direct::{DirectTrustVerifier, matches_name};
+use crate::{direct::matches_name, service_trust::ServiceTrust};
 
 #[derive(Debug)]
-pub(super) struct AltNameVerifier {
-    pub(super) roots: Arc<RootCertStore>,
-    pub(super) trust: DirectTrustVerifier<WebPkiServerVerifier>,
-    /// DNS names and URIs, of which the certificate must contain one.
-    pub(super) names: Vec<String>,
+pub(super) struct ServiceVerifier {
+    pub(super) trust: Arc<ServiceTrust>,
+    /// DNS names and URIs, of which the certificate must contain one in place of the SNI.
+    pub(super) alt_names: Option<Vec<String>>,
 }
 
 fn has_alt_name(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
@@ -36,22 +34,26 @@ fn has_alt_name(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
     })
 }
 
-impl ServerCertVerifier for AltNameVerifier {
+impl ServerCertVerifier for ServiceVerifier {
     fn verify_server_cert(
         &self,
         presented: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
+        server_name: &ServerName<'_>,
+        ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if !self.trust.is_trusted(presented, None, now) {
-            let (parsed, algorithms) = (ParsedCertificate::try_from(presented)?, self.trust.algorithms.all);
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        let ServiceTrust { roots, verifier } = &*self.trust;
+        let Some(alt_names) = &self.alt_names else {
+            return verifier.verify_server_cert(presented, intermediates, server_name, ocsp, now);
+        };
+        if !verifier.is_trusted(presented, None, now) {
+            let (parsed, algorithms) = (ParsedCertificate::try_from(presented)?, verifier.algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms)?;
         }
         let (_, certificate) =
             X509Certificate::from_der(presented).map_err(|_| CertificateError::BadEncoding)?;
-        if !self.names.iter().any(|name| has_alt_name(&certificate, name)) {
+        if !alt_names.iter().any(|name| has_alt_name(&certificate, name)) {
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
         Ok(ServerCertVerified::assertion())
@@ -63,7 +65,7 @@ impl ServerCertVerifier for AltNameVerifier {
         presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.verify_tls12_signature(message, presented, signed)
+        self.trust.verifier.verify_tls12_signature(message, presented, signed)
     }
 
     fn verify_tls13_signature(
@@ -72,10 +74,10 @@ impl ServerCertVerifier for AltNameVerifier {
         presented: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.verify_tls13_signature(message, presented, signed)
+        self.trust.verifier.verify_tls13_signature(message, presented, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.supported_verify_schemes()
+        self.trust.verifier.supported_verify_schemes()
     }
 }

@@ -1,7 +1,6 @@
-//! Shares the verifiers of certificates among all configurations that trust the same CAs.
+//! Shares the verifier for client certificates among all configurations that trust the same CAs.
 //!
-//! A listener has a configuration for each certificate of its server names, and services have one for each server name. A bundle of CAs
-//! can be much larger than the rest of a configuration.
+//! A listener has a configuration for each certificate of its server names, and a bundle of CAs can be much larger than a certificate.
 
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use gogate_config::{
     Refusal,
     weak_cache::{WeakCache, source_hash},
 };
-use tokio_rustls::rustls::{client::danger::ServerCertVerifier, server::danger::ClientCertVerifier};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 
 /// Returns the verifier that is already in use for these settings, or else the one that `build` returns.
 pub(super) fn shared_verifier(
@@ -19,15 +18,6 @@ pub(super) fn shared_verifier(
 ) -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
     static VERIFIERS: WeakCache<dyn ClientCertVerifier> = WeakCache::new();
     VERIFIERS.get_or_build(source_hash([cas, if is_required { "required" } else { "optional" }]), build)
-}
-
-/// Returns the verifier of services that is already in use for these CAs, or else the one that `build` returns.
-pub(super) fn shared_server_verifier(
-    cas: &str,
-    build: impl FnOnce() -> Result<Arc<dyn ServerCertVerifier>, Refusal>,
-) -> Result<Arc<dyn ServerCertVerifier>, Refusal> {
-    static VERIFIERS: WeakCache<dyn ServerCertVerifier> = WeakCache::new();
-    VERIFIERS.get_or_build(source_hash([cas]), build)
 }
 
 #[cfg(test)]
