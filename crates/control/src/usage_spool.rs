@@ -96,7 +96,8 @@ impl UsageSpool {
         let extensions = [REPORTS_EXTENSION, BATCHES_EXTENSION, TARGETS_EXTENSION];
         let final_file =
             files.iter().find(|file| extensions.iter().any(|extension| has_extension(file, extension)));
-        final_file.or_else(|| self.checkpoint.find_abandoned(&files)).cloned()
+        let checkpoints = files.iter().filter(|file| has_extension(file, checkpoint::EXTENSION));
+        final_file.or_else(|| self.checkpoint.find_abandoned(checkpoints)).cloned()
     }
 }
 

@@ -80,7 +80,7 @@ impl Checkpoint {
         {
             match &mut *written {
                 Some(file) => file.last_delayed_sequence = last_delayed_sequence,
-                None => *written = Some(CheckpointFile { _lock: self.create_lock()?, last_delayed_sequence }),
+                None => *written = Some(CheckpointFile { _lock: lock(&self.path)?, last_delayed_sequence }),
             }
         }
         if written
@@ -93,12 +93,6 @@ impl Checkpoint {
             self.remove_files(&mut written);
         }
         Ok(written.is_some())
-    }
-
-    fn create_lock(&self) -> io::Result<File> {
-        let lock = File::create(self.path.with_extension(LOCK_EXTENSION))?;
-        lock.lock()?;
-        Ok(lock)
     }
 
     /// Removes the checkpoint. Call this when its usage is recorded or saved elsewhere.
@@ -114,16 +108,42 @@ impl Checkpoint {
         }
     }
 
-    /// Returns one of `files` that is the checkpoint of a process that has ended, and removes that process's lock file.
-    pub(super) fn find_abandoned<'a>(&self, files: &'a [PathBuf]) -> Option<&'a PathBuf> {
-        let is_of_other_process =
-            |file: &&PathBuf| **file != self.path && file.extension().is_some_and(|own| own == EXTENSION);
-        let is_locked = |file: &Path| {
-            File::open(file.with_extension(LOCK_EXTENSION))
-                .is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
-        };
-        let abandoned = files.iter().filter(is_of_other_process).find(|file| !is_locked(file))?;
+    /// Returns one of the `checkpoints` whose process has ended, and removes that process's lock file.
+    pub(super) fn find_abandoned<'a>(
+        &self,
+        checkpoints: impl Iterator<Item = &'a PathBuf>,
+    ) -> Option<&'a PathBuf> {
+        let abandoned = checkpoints.filter(|file| **file != self.path).find(|file| !is_locked(file))?;
         let _ = fs::remove_file(abandoned.with_extension(LOCK_EXTENSION));
         Some(abandoned)
+    }
+}
+
+fn lock(checkpoint: &Path) -> io::Result<File> {
+    let lock = File::create(checkpoint.with_extension(LOCK_EXTENSION))?;
+    lock.lock()?;
+    Ok(lock)
+}
+
+fn is_locked(checkpoint: &Path) -> bool {
+    File::open(checkpoint.with_extension(LOCK_EXTENSION))
+        .is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_is_locked_only_while_its_writer_holds_the_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let checkpoint = directory.path().join("0.checkpoint");
+        assert!(!is_locked(&checkpoint));
+        let held = lock(&checkpoint).unwrap();
+        atomic_file::replace_durably(&checkpoint, b"usage").unwrap();
+        assert!(is_locked(&checkpoint));
+        // Closing the file would not suffice while a process that another test is starting has a copy of the descriptor.
+        held.unlock().unwrap();
+        assert!(!is_locked(&checkpoint));
     }
 }
