@@ -110,14 +110,16 @@ fn ingresses_requesting_tls<'a>(
     requesting
 }
 
-/// Returns `false` if there is no default certificate, or if it is valid only for other hosts. A Secret that is briefly unusable counts
-/// as covering the host, so that the host does not lose its redirect to HTTPS.
+/// Returns `false` if there is no default certificate, or if it is valid only for other hosts. The names of an earlier version that
+/// replaces an unusable Secret are unknown. That version counts as covering the host, so that the host keeps its redirect to HTTPS.
 fn default_certificate_may_cover(builder: &mut PartBuilder<'_>, host: &str) -> bool {
     let Some(name) = builder.settings.default_certificate.clone() else { return false };
-    let secret = builder.contents(&ObjectId { kind: Kind::Secret, name }).ok();
-    secret
-        .and_then(|secret| secret.spec.certificate().ok())
-        .is_none_or(|certificate| certificate.covers(host))
+    let has_earlier_version = builder.rejections.active.key_pair_of(&name).is_some();
+    let id = ObjectId { kind: Kind::Secret, name };
+    match builder.contents(&id) {
+        Ok(secret) => secret.spec.certificate().map_or(has_earlier_version, |own| own.covers(host)),
+        Err(_) => has_earlier_version && builder.rejections.is_forbidden(&id),
+    }
 }
 
 fn has_tls(ingress: &Ingress<'_>) -> bool {

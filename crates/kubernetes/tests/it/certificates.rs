@@ -193,7 +193,7 @@ fn a_wildcard_redirects_the_host_of_another_namespace_only_if_the_default_certif
     cluster.ingress("shop/app", "Prefix app.shop.test/ old", &[]);
     cluster.ingress("rival/blog", "Prefix blog.shop.test/ old", &[]);
     for (default, expected) in
-        [(None, false), (Some("unrelated"), false), (Some("wildcard"), true), (Some("missing"), true)]
+        [(None, false), (Some("unrelated"), false), (Some("wildcard"), true), (Some("missing"), false)]
     {
         cluster.settings.default_certificate = default.map(|name| QualifiedName::new("shop", name));
         let redirects = |url| cluster.policy(url, "https_only") == true;
