@@ -40,6 +40,18 @@ impl Feedback {
             Status { uid: object.uid.clone(), generation: object.generation, details, other_parents },
         );
     }
+
+    /// Reports that some of an object's hosts or paths are not served yet. A route also reports that in its status.
+    pub(crate) fn report_postponed(&mut self, object: ObjectId, message: String) {
+        if let Some(Status { details: StatusDetails::Route { parents }, .. }) = self.statuses.get_mut(&object)
+        {
+            let conditions = Arc::make_mut(parents).iter_mut().flat_map(|parent| &mut parent.conditions);
+            for condition in conditions.filter(|own| own.r#type == "Programmed" && own.is_true) {
+                *condition = Condition::unless("Programmed", Some(&Failure::new("Pending", &message)));
+            }
+        }
+        self.warnings.push(Warning { object, reason: "Denied", message });
+    }
 }
 
 /// A problem that is published as a Kubernetes event.

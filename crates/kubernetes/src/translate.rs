@@ -12,7 +12,7 @@ use crate::{
     },
     resources::Snapshot,
     settings::Settings,
-    status::{Feedback, Warning},
+    status::Feedback,
 };
 
 /// The maximum number of times that refused entries are removed from one translation. Removing an entry can
@@ -77,13 +77,10 @@ impl Translator<'_> {
         gateway::translate(&mut builder, &mut feedback, &mut quota);
         ingress::translate(&mut builder, &mut feedback, &mut quota);
         let mut part = builder.finish();
-        feedback.warnings.extend(rejections.postponed_routes.remove_from(&mut part).into_iter().map(
-            |object| Warning {
-                object,
-                reason: "Denied",
-                message: format!("the new hosts and paths are not served yet, because {FULL_MEMORY}"),
-            },
-        ));
+        for object in rejections.postponed_routes.remove_from(&mut part) {
+            let message = format!("the new hosts and paths are not served yet, because {FULL_MEMORY}");
+            feedback.report_postponed(object, message);
+        }
         Translation { part, feedback }
     }
 

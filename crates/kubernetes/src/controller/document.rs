@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{
     part::{
-        InheritedSplits, MemoryBudget, Part, PartBuilder, Rejections, ServedEntries, TranslationCache,
+        InheritedSplits, MemoryBudget, Part, PartBuilder, Rejections, ServedEntries, Size, TranslationCache,
         base_for_patch,
-        limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX, Size},
+        limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX},
         patch_between_parts, regex_limit,
     },
     resources::Kind,

@@ -16,7 +16,7 @@ use super::{
     service::{PortAllocator, manifest, service_name},
 };
 use crate::{
-    part::{PartBuilder, Rejections, values::check_server_name},
+    part::{ListenerRestriction, Nesting, PartBuilder, Rejections, values::check_server_name},
     resources::{
         Kind, ObjectId, QualifiedName,
         gateway_api::{Address, ClientValidation, Gateway, Listener, ListenerSet},
@@ -101,11 +101,13 @@ impl<'a> GatewayInstance<'a> {
                 let yields_host = listener.conflict.is_some()
                     || (listener.failure().is_some() && gateway.listeners.iter().any(serves_host));
                 let hostname = (!yields_host).then_some(spec.hostname.as_str());
-                let is_optional = *owner == object.id
-                    && !declarations.iter().flat_map(|(_, specs)| *specs).any(|other| is_wider(other, spec));
+                let nesting = (*owner == object.id).then(|| {
+                    let mut all = declarations.iter().flat_map(|(_, specs)| *specs);
+                    if all.any(|other| is_wider(other, spec)) { Nesting::Nested } else { Nesting::Outermost }
+                });
                 if listener.protocol.is_some()
                     && let Err(failure) =
-                        gateway.reserve_port(builder, allocator, listener.port(), hostname, is_optional)
+                        gateway.reserve_port(builder, allocator, listener.port(), hostname, nesting)
                 {
                     listener.refusal.get_or_insert(failure);
                 }
@@ -117,15 +119,15 @@ impl<'a> GatewayInstance<'a> {
     }
 
     /// Reserves a port and a host name. Unusable listeners do that too, so that a missing Secret or a conflict
-    /// neither releases the Gateway's address nor hands the host to another listener. A host name that `is_optional`, because no
-    /// other listener would receive its requests, can wait for memory.
+    /// neither releases the Gateway's address nor hands the host to another listener. Only the Gateway's own listeners have a
+    /// `nesting`, and only these listeners can be restricted by a limit.
     fn reserve_port(
         &mut self,
         builder: &mut PartBuilder<'_>,
         allocator: &mut PortAllocator<'_>,
         key: GatewayPort,
         hostname: Option<&'a str>,
-        is_optional: bool,
+        nesting: Option<Nesting>,
     ) -> Result<(), Failure> {
         const UNAVAILABLE: &str = "PortUnavailable";
         let name = &self.object.id.name;
@@ -138,16 +140,20 @@ impl<'a> GatewayInstance<'a> {
                 entry.insert(Port::new(name, key, node_port))
             }
         };
-        if hostname
-            .is_some_and(|name| is_optional && !builder.admit_optional_server_name(&port.listener_name, name))
-        {
-            return Err(Failure::new(
-                "Pending",
-                "the listener is not served yet, because the gateway's memory or the controller's part of the document is full; \
-                 remove unused hosts and paths, or ask the gateway's operator",
-            ));
+        let mut restriction = None;
+        if let Some((hostname, nesting)) = hostname.zip(nesting) {
+            restriction = builder.rejections.restriction_of(&port.listener_name, hostname);
+            if restriction == Some(ListenerRestriction::Postponed) {
+                return Err(lack_of_capacity("the listener is not served yet"));
+            }
+            builder.record_gateway_hostname(&port.listener_name, hostname, nesting);
         }
         port.hostnames.extend(hostname.filter(|name| name.is_empty() || check_server_name(name).is_ok()));
+        if restriction.is_some() {
+            return Err(lack_of_capacity(
+                "the listener refuses all requests until its change fits or is undone",
+            ));
+        }
         builder.check_listener(&port.listener_name).map_err(|message| Failure::new(UNAVAILABLE, message))
     }
 
@@ -162,11 +168,7 @@ impl<'a> GatewayInstance<'a> {
         }
         let names = self.ports.values().map(|port| port.listener_name.clone());
         builder.record_gateway_listeners(self.object, names.collect());
-        let own_ports = Vec::from_iter(self.listeners_of(&self.object.id).map(ResolvedListener::port));
         for (key, port) in self.ports {
-            if !own_ports.contains(&key) {
-                builder.record_listener_of_sets(port.listener_name.clone());
-            }
             let is_on_port = |listener: &&ResolvedListener<'_>| {
                 listener.port() == key && listener.protocol.is_some() && listener.conflict.is_none()
             };
@@ -280,6 +282,14 @@ impl<'a> GatewayInstance<'a> {
 /// Returns whether `other` would receive the requests of `own` if `own` did not exist.
 fn is_wider(other: &Listener, own: &Listener) -> bool {
     other.port == own.port && other.hostname != own.hostname && covers(&other.hostname, &own.hostname)
+}
+
+fn lack_of_capacity(consequence: &str) -> Failure {
+    let message = format!(
+        "{consequence}, because the gateway's memory or the controller's part of the document is full; remove unused hosts and paths, \
+         or ask the gateway's operator"
+    );
+    Failure::new("Pending", message)
 }
 
 /// Policies apply only to routes. Ignoring the annotation would leave the routes without the intended protection.

@@ -3,7 +3,7 @@
 //! A new object without protections is left out as a whole. A served Gateway loses only its new listeners, and any other object only its
 //! new routes, which are [`PostponedRoutes`].
 //! Growth that cannot wait, such as a protection for a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the
-//! objects that have grown are left out.
+//! objects and listeners that have grown are left out.
 //!
 //! A certificate is admitted if it takes the place of another one, or if its Secret was deleted and created again. If it is much larger
 //! than its predecessor, the difference must fit into the budget. So must the server names of the hosts that begin to share a certificate.
@@ -16,19 +16,19 @@ use std::{
 use serde_json::Value;
 
 use super::{
-    gateway_growth::{GatewayGrowth, gateway_growth},
-    limits::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
+    gateway_growth::{GatewayGrowth, ListenerGrowth, gateway_growth},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_key_pair, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
     postponed_routes::{PostponedRoutes, is_acme_challenge, is_protected, wider_hosts},
     recent_entries::RecentEntries,
-    rejections::Rejections,
+    rejections::{ListenerRestriction, Rejections},
     served::{Growth, ServedEntries, listener_entries_by_owner},
     server_names::{ServerNameGrowth, server_name_growth},
+    size::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
 };
-use crate::resources::{Kind, object::Owner};
+use crate::resources::object::Owner;
 
 /// The advice for the owner of a route or a Secret that is left out.
 pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unused hosts and paths, or ask the gateway's operator to raise its memory limit";
@@ -49,8 +49,8 @@ enum Addition<'a> {
     LargerCertificate(&'a str),
     /// The server name that selects a certificate for this host of a served Ingress.
     ServerName(&'a str),
-    /// A new listener of a served Gateway, as the name of the gogate listener and the server name.
-    Listener(&'a str, &'a str),
+    /// A new listener of a served Gateway.
+    Listener(ListenerGrowth<'a>),
 }
 
 /// The memory that each addition needs.
@@ -71,11 +71,29 @@ impl Replacement<'_> {
     }
 }
 
-/// The growth of one object that cannot be postponed.
-struct UrgentGrowth<'a> {
-    owner: &'a Owner,
-    is_new: bool,
-    bytes: usize,
+/// The growth of one object or listener that should not wait.
+#[derive(Clone, Copy)]
+enum UrgentGrowth<'a> {
+    Object { owner: &'a Owner, is_new: bool, bytes: usize },
+    Listener(ListenerGrowth<'a>),
+}
+
+impl UrgentGrowth<'_> {
+    fn bytes(self) -> usize {
+        match self {
+            Self::Object { bytes, .. } | Self::Listener(ListenerGrowth { bytes, .. }) => bytes,
+        }
+    }
+
+    /// Ranks the harm of rejecting this growth. Closing a listener is worst, because the routes of other teams may depend on it.
+    fn harm_of_rejection(self) -> u8 {
+        match self {
+            Self::Listener(ListenerGrowth { restriction: ListenerRestriction::Postponed, .. }) => 0,
+            Self::Object { is_new: true, .. } => 1,
+            Self::Object { is_new: false, .. } => 2,
+            Self::Listener(ListenerGrowth { restriction: ListenerRestriction::Closed, .. }) => 3,
+        }
+    }
 }
 
 /// The size and the urgent growth of one namespace.
@@ -91,7 +109,7 @@ impl NamespaceGrowth<'_> {
     }
 
     fn urgent_bytes(&self) -> usize {
-        self.urgent.iter().map(|growth| growth.bytes).sum()
+        self.urgent.iter().map(|growth| growth.bytes()).sum()
     }
 }
 
@@ -113,9 +131,8 @@ impl<'a> Comparison<'a, '_> {
         mut gateways: BTreeMap<&'a Owner, GatewayGrowth<'a>>,
     ) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
         let mut sizes = sizes_by_owner(self.part, self.document);
-        let new_gateways = self.served.new_gateways(self.part, self.document);
-        gateways.retain(|owner, _| !new_gateways.contains_key(owner));
-        sizes.extend(new_gateways.into_iter().map(|(owner, bytes)| (owner, Size::of_bytes(bytes))));
+        let new_gateways = gateways.extract_if(.., |_, gateway| gateway.is_new);
+        sizes.extend(new_gateways.map(|(owner, gateway)| (owner, Size::of_bytes(gateway.bytes))));
         let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
         let mut listener_entries = listener_entries_by_owner(self.part, self.document);
         let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
@@ -167,18 +184,16 @@ impl<'a> Comparison<'a, '_> {
             }
             additions.extend(name_additions);
             if added_bytes > 0 {
-                namespace.urgent.push(UrgentGrowth { owner, is_new, bytes: added_bytes });
+                namespace.urgent.push(UrgentGrowth::Object { owner, is_new, bytes: added_bytes });
             }
         }
         for (owner, gateway) in gateways {
             let namespace = namespaces.entry(&*owner.id.name.namespace).or_default();
             namespace.size = namespace.size + Size::of_bytes(gateway.bytes);
-            additions.extend(gateway.postponable.into_iter().map(|(listener, name, bytes)| {
-                ((owner, Addition::Listener(listener, name)), memory_of_entries(Size::of_bytes(bytes)))
+            additions.extend(gateway.postponable.into_iter().map(|listener| {
+                ((owner, Addition::Listener(listener)), memory_of_entries(Size::of_bytes(listener.bytes)))
             }));
-            if gateway.urgent_bytes > 0 {
-                namespace.urgent.push(UrgentGrowth { owner, is_new: false, bytes: gateway.urgent_bytes });
-            }
+            namespace.urgent.extend(gateway.urgent.into_iter().map(UrgentGrowth::Listener));
         }
         (additions, namespaces)
     }
@@ -363,24 +378,24 @@ impl Rejections {
             }
             Addition::Certificate(name) | Addition::LargerCertificate(name) => self.postpone_secret(name),
             Addition::ServerName(host) => self.postpone_server_name(host),
-            Addition::Listener(listener, name) => self.postpone_listener(listener, name),
+            Addition::Listener(listener) => listener.restrict(self),
         }
     }
 
-    /// Rejects objects that have together grown by at least `bytes`. New objects come first, and then those that have grown most.
-    /// Served Gateways come last, because other teams' routes may depend on them.
-    fn reject_urgent_growth(&mut self, objects: &[UrgentGrowth<'_>], mut bytes: usize) -> bool {
-        let mut objects = Vec::from_iter(objects);
-        objects.sort_by_key(|object| {
-            Reverse((object.is_new, object.owner.id.kind != Kind::Gateway, object.bytes))
-        });
+    /// Rejects at least `bytes` of the `growth`, beginning with what does the least harm and then with the largest.
+    fn reject_urgent_growth(&mut self, growth: &[UrgentGrowth<'_>], mut bytes: usize) -> bool {
+        let mut growth = growth.to_vec();
+        growth.sort_by_key(|own| (own.harm_of_rejection(), Reverse(own.bytes())));
         let mut has_progress = false;
-        for object in objects {
+        for own in growth {
             if bytes == 0 {
                 break;
             }
-            has_progress |= self.record_oversized(object.owner);
-            bytes = bytes.saturating_sub(object.bytes);
+            has_progress |= match own {
+                UrgentGrowth::Object { owner, .. } => self.record_oversized(owner),
+                UrgentGrowth::Listener(listener) => listener.restrict(self),
+            };
+            bytes = bytes.saturating_sub(own.bytes());
         }
         has_progress
     }

@@ -11,7 +11,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 use super::{
     cache::TranslationCache,
     names::{entry_name, protection_marker, service_content},
-    output::{OwnedRoute, Part, ServerNameClaim},
+    output::{Nesting, OwnedRoute, Part, ServerNameClaim},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
     values::fixed_response,
@@ -113,17 +113,13 @@ impl<'a> PartBuilder<'a> {
         self.part.gateway_listeners.insert(Owner::of(gateway), names);
     }
 
-    /// Records that a listener exists only for ListenerSets, so that its size does not count against the Gateway's owner.
-    pub fn record_listener_of_sets(&mut self, name: String) {
-        self.part.listeners_of_sets.insert(name);
-    }
-
-    /// Records that a listener can do without this server name. Returns `false` if the name must wait for memory.
-    pub fn admit_optional_server_name(&mut self, listener: &str, server_name: &str) -> bool {
-        let key = (listener.to_owned(), server_name.to_owned());
-        let is_admitted = !self.rejections.is_postponed_listener(&key);
-        self.part.optional_server_names.insert(key);
-        is_admitted
+    /// Records the host name of a listener that a Gateway declares itself.
+    pub fn record_gateway_hostname(&mut self, listener: &str, hostname: &str, nesting: Nesting) {
+        self.part
+            .gateway_hostnames
+            .entry(listener.to_owned())
+            .or_default()
+            .insert(hostname.to_owned(), nesting);
     }
 
     /// Attributes the entry for a server name of a listener to the current owner.

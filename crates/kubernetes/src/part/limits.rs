@@ -2,20 +2,17 @@
 //! are new or have grown much, and otherwise older objects win. The only exception is a reserve for small namespaces, which others
 //! can borrow.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
-    ops::Add,
-};
+use std::collections::{BTreeMap, HashMap};
 
-use gogate_config::TEXT_BYTES_MAX;
 use serde_json::Value;
 
 use super::{
-    gateway_growth::gateway_growth,
+    gateway_growth::{GatewayGrowth, gateway_growth},
     names::label_prefix_of,
-    output::{OwnedRoute, Part},
-    rejections::{Rejections, new_revision},
-    served::{ENTRY_OVERHEAD_BYTES, EntryId, Growth, ServedEntries},
+    output::Part,
+    rejections::{ListenerRestriction, Rejections},
+    served::{Growth, ServedEntries},
+    size::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
 };
 use crate::resources::object::{Object, Owner};
 
@@ -29,102 +26,8 @@ pub(crate) const SECRETS_BEFORE_FORMAT_8_MAX: usize = 1800;
 /// protects the controller's memory because it applies before the routes are generated.
 const NAMESPACE_ROUTES_MAX: usize = 30_000;
 
-/// The objects of a namespace count as small until they have this size together.
-pub(super) const SMALL_NAMESPACE_MAX: Size = Size { bytes: 64 << 10, references: 100, expressions: 32 };
 /// The limit of a part is divided by this number to get the reserve for small objects.
 const RESERVE_DIVISOR: usize = 5;
-/// The limit of a part is divided by this number to get the capacity that new objects leave for the edits of served objects.
-const HEADROOM_DIVISOR: usize = 32;
-
-/// The size of a document or of one object's entries, in the units that the gateway limits.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Size {
-    pub(super) bytes: usize,
-    /// The number of references to stored secrets.
-    references: usize,
-    /// The number of keys with regular expressions, which need far more of the nodes' memory than their text suggests.
-    pub(super) expressions: usize,
-}
-
-impl Size {
-    /// A document may have 16,000 references. The rest is for the operator's parts.
-    const PART_MAX: Self = Self { bytes: TEXT_BYTES_MAX, references: 15_000, expressions: usize::MAX };
-
-    pub(super) fn of_bytes(bytes: usize) -> Self {
-        Self { bytes, ..Self::default() }
-    }
-
-    pub fn of_part(part: &Part) -> Self {
-        Self::of_document(&part.complete_document().to_json())
-    }
-
-    /// Returns the size of the entries that a patch sets.
-    pub fn of_patch(patch: &Value) -> Self {
-        let is_empty = patch["set"].as_object().is_none_or(serde_json::Map::is_empty);
-        if is_empty { Self::default() } else { Self::of_document(&patch["set"]) }
-    }
-
-    pub fn of_document(document: &Value) -> Self {
-        let count = |section: &Value| {
-            section.as_array().map(Vec::len).or(section.as_object().map(serde_json::Map::len))
-        };
-        let entries: usize =
-            document.as_object().into_iter().flat_map(|sections| sections.values()).filter_map(count).sum();
-        Self::of_json(document, entries * ENTRY_OVERHEAD_BYTES)
-    }
-
-    fn of_json(value: &Value, further_bytes: usize) -> Self {
-        let text = value.to_string();
-        Self {
-            bytes: text.len() + further_bytes,
-            references: text.matches("\"${secret:").count(),
-            expressions: text.matches("_regex\":").count(),
-        }
-    }
-
-    pub(super) fn fits_into(self, limit: Self) -> bool {
-        self.bytes <= limit.bytes
-            && self.references <= limit.references
-            && self.expressions <= limit.expressions
-    }
-
-    /// Returns whether a part of this size has the capacity for all its objects, including the new ones.
-    pub fn leaves_headroom(self) -> bool {
-        self.fits_into(Self::PART_MAX.without_headroom())
-    }
-
-    fn without_headroom(self) -> Self {
-        self.without(self.divided_by(HEADROOM_DIVISOR))
-    }
-
-    fn divided_by(self, divisor: usize) -> Self {
-        Self {
-            bytes: self.bytes / divisor,
-            references: self.references / divisor,
-            expressions: self.expressions / divisor,
-        }
-    }
-
-    fn without(self, other: Self) -> Self {
-        Self {
-            bytes: self.bytes.saturating_sub(other.bytes),
-            references: self.references.saturating_sub(other.references),
-            expressions: self.expressions.saturating_sub(other.expressions),
-        }
-    }
-}
-
-impl Add for Size {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            bytes: self.bytes + other.bytes,
-            references: self.references + other.references,
-            expressions: self.expressions + other.expressions,
-        }
-    }
-}
 
 /// Counts the routes of each namespace's objects, which must be admitted oldest first.
 #[derive(Default)]
@@ -208,142 +111,20 @@ impl Rejections {
             || self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
 
-    /// Changes the next translation, so that it needs less memory than the refused `patch` from the `active` part to `part`. Returns
-    /// whether that is possible.
-    ///
-    /// A large patch loses its new objects first, then its edited ones, and never unchanged ones. A small patch shows that the nodes
-    /// are full. It loses the new objects of the namespaces that are large or have already lost others. Otherwise it displaces the newest
-    /// large objects, which happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
-    ///
-    /// A patch contains every changed listener as a whole. If server names make up most of the patch, its size is not the fault of the
-    /// objects that have changed. It then loses its new objects, then its new certificates, and then the objects of large namespaces
-    /// that add a server name. In a lasting shortage, it displaces the namespace with the most server names.
-    ///
-    /// If the active part has `excess_bytes` more than the memory budget allows, no listener can change, however small the patch is. New
-    /// certificates are then postponed, and other changes of a listener displace that many bytes of the largest namespace.
-    pub(crate) fn relieve_memory(
-        &mut self,
-        active: &Part,
-        part: &Part,
-        patch: &Value,
-        excess_bytes: usize,
-        is_lasting: bool,
-    ) -> bool {
-        let document = part.complete_document().to_json();
-        let growth_of = self.growth_of(part, &document);
-        let revisions: HashSet<u64> =
-            active.routes.iter().filter_map(|route| Some(route.owner.as_ref()?.revision)).collect();
-        // One object can also change the routes of others.
-        let mut changed = patched_bytes_by_owner(part, patch);
-        changed.retain(|owner, _| !growth_of(owner).is_served() || !revisions.contains(&owner.revision));
-        let resent = resent_bytes_by_owner(part, patch);
-        for (owner, bytes) in resent.iter().filter(|(owner, _)| growth_of(owner) != Growth::None) {
-            *changed.entry(owner).or_default() += bytes;
-        }
-        let mut new = changed.clone();
-        new.retain(|owner, _| !growth_of(owner).is_served());
-        let patch_bytes = Size::of_patch(patch).bytes;
-        if patch_bytes > SMALL_NAMESPACE_MAX.bytes && self.retain_priorities(active, part) {
-            return true;
-        }
-        if new.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes {
-            return self.reject_larger_half(new);
-        }
-        let mut by_namespace = HashMap::<&str, Size>::new();
-        for (owner, size) in sizes_by_owner(part, &document) {
-            let sum = by_namespace.entry(&owner.id.name.namespace).or_default();
-            *sum = *sum + size;
-        }
-        let is_of_large_namespace = |owner: &Owner| {
-            by_namespace
-                .get(&*owner.id.name.namespace)
-                .is_some_and(|size| !size.fits_into(SMALL_NAMESPACE_MAX))
-        };
-        new.retain(|owner, _| {
-            self.oversized_namespaces.contains(&owner.id.name.namespace) || is_of_large_namespace(owner)
-        });
-        if self.reject_larger_half(new) {
-            return true;
-        }
-        let (old, new) = (&active.document, &part.document);
-        if excess_bytes > 0 && (old.listeners != new.listeners || old.certificates != new.certificates) {
-            return self.postpone_certificates(part)
-                || is_lasting
-                    && self.reject_from_largest_namespace(sizes_by_owner(part, &document), excess_bytes);
-        }
-        if patch_bytes > SMALL_NAMESPACE_MAX.bytes && resent.values().sum::<usize>() > patch_bytes / 2 {
-            let extending = self.owners_of_new_server_names(part);
-            changed.retain(|owner, _| extending.contains(owner));
-            let (mut served, new): (BTreeMap<_, _>, _) =
-                changed.into_iter().partition(|(owner, _)| growth_of(owner).is_served());
-            served.retain(|owner, _| is_of_large_namespace(owner));
-            return self.reject_larger_half(new)
-                || self.postpone_certificates(part)
-                || self.reject_larger_half(served)
-                || is_lasting && self.reject_larger_half(resent);
-        }
-        if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
-            return self.reject_larger_half(changed);
-        }
-        let size = Size::of_document(&document);
-        let limit = Size { bytes: size.bytes.saturating_sub(patch_bytes), ..Size::PART_MAX };
-        is_lasting && self.shrink_to(limit, part, &document, size)
-    }
-
-    /// Returns the objects that have a server name which the active part lacks.
-    fn owners_of_new_server_names<'a>(&self, part: &'a Part) -> HashSet<&'a Owner> {
-        let is_new = |listener: &str, name: &str| {
-            let id = EntryId::ServerName { listener: listener.to_owned(), name: name.to_owned() };
-            part.document.listeners.get(listener).is_some_and(|own| own.server_names.contains_key(name))
-                && self.active.served_entries.as_ref().is_none_or(|served| !served.bytes.contains_key(&id))
-        };
-        let names = server_name_owners(part).into_iter();
-        names.filter_map(|(owner, listener, name)| is_new(listener, name).then_some(owner)).collect()
-    }
-
-    /// Rejects objects with at least `bytes`. Each is the newest object of the namespace that is the largest at that point.
-    fn reject_from_largest_namespace(&mut self, sizes: BTreeMap<&Owner, Size>, mut bytes: usize) -> bool {
-        let mut by_namespace = BTreeMap::<&str, (usize, Vec<_>)>::new();
-        for (owner, size) in sizes {
-            let (sum, objects) = by_namespace.entry(&owner.id.name.namespace).or_default();
-            *sum += size.bytes;
-            objects.push((owner, size.bytes));
-        }
-        let mut has_progress = false;
-        while let Some((sum, objects)) =
-            by_namespace.values_mut().max_by_key(|(sum, _)| *sum).filter(|_| bytes > 0)
-        {
-            let Some((owner, own_bytes)) = objects.pop() else { break };
-            has_progress |= self.record_oversized(owner);
-            (*sum, bytes) = (*sum - own_bytes, bytes.saturating_sub(own_bytes));
-        }
-        has_progress
-    }
-
     /// Returns a function that compares an object of `part` with the active part. Without an active part, all objects are new.
-    fn growth_of<'a>(&self, part: &'a Part, document: &Value) -> impl Fn(&Owner) -> Growth + use<'a> {
+    pub(super) fn growth_of<'a>(
+        &self,
+        part: &'a Part,
+        document: &Value,
+    ) -> impl Fn(&Owner) -> Growth + use<'a> {
         let nothing = ServedEntries::default();
         let by_owner =
             self.active.served_entries.as_ref().unwrap_or(&nothing).growth_by_owner(part, document);
         move |owner| by_owner.get(owner).map_or(Growth::New, |(growth, _)| *growth)
     }
 
-    /// Keeps the priorities from before storage format 9, because their removal would rewrite all routes of their listeners.
-    fn retain_priorities(&mut self, active: &Part, part: &Part) -> bool {
-        let prioritized_listeners = |part: &Part| -> HashSet<String> {
-            let routes = part.routes.iter().map(|route| &route.spec);
-            let prioritized =
-                routes.filter(|route| route.r#match.as_ref().is_some_and(|own| own.priority.is_some()));
-            prioritized.flat_map(|route| route.listeners.clone()).collect()
-        };
-        let before = self.retained_priorities.len();
-        self.retained_priorities.extend(&prioritized_listeners(active) - &prioritized_listeners(part));
-        self.revision = new_revision();
-        self.retained_priorities.len() > before
-    }
-
     /// Rejects objects with half of the bytes, beginning with the largest objects of the namespace that has the most.
-    fn reject_larger_half<'a>(&mut self, bytes_by_owner: BTreeMap<&'a Owner, usize>) -> bool {
+    pub(super) fn reject_larger_half<'a>(&mut self, bytes_by_owner: BTreeMap<&'a Owner, usize>) -> bool {
         let mut by_namespace = HashMap::<&str, usize>::new();
         for (owner, bytes) in &bytes_by_owner {
             *by_namespace.entry(&owner.id.name.namespace).or_default() += bytes;
@@ -361,39 +142,49 @@ impl Rejections {
         has_progress
     }
 
-    /// Rejects half of the new Gateways of large namespaces. Their listeners have no owner, and would otherwise displace served objects.
-    fn reject_new_gateways(&mut self, part: &Part, document: &Value, claims: &[Claim<'_>]) -> bool {
-        let Some(served) = &self.active.served_entries else { return false };
-        let mut gateways = served.new_gateways(part, document);
-        let large = large_namespaces(claims, gateways.iter().map(|(owner, bytes)| (*owner, *bytes)));
-        gateways.retain(|owner, _| large.contains(&*owner.id.name.namespace));
-        self.reject_larger_half(gateways)
+    /// Rejects half of the new Gateways. Their listeners have no owner, and would otherwise displace served objects.
+    fn reject_new_gateways(&mut self, gateways: &BTreeMap<&Owner, GatewayGrowth<'_>>) -> bool {
+        let new = gateways.iter().filter(|(_, gateway)| gateway.is_new);
+        self.reject_larger_half(new.map(|(owner, gateway)| (*owner, gateway.bytes)).collect())
     }
 
-    /// Postpones the listeners that large namespaces add to served Gateways. If no listener can wait and `may_reject` is set, half of
-    /// these Gateways are rejected instead. Returns whether anything was left out.
+    /// Postpones the new listeners of served Gateways. The urgent growth is restricted only if it `displaces_unchanged` objects, and
+    /// listeners are closed only if none is left to postpone. Returns whether anything was left out.
     fn restrict_grown_gateways(
         &mut self,
-        part: &Part,
-        document: &Value,
-        claims: &[Claim<'_>],
-        may_reject: bool,
+        gateways: &BTreeMap<&Owner, GatewayGrowth<'_>>,
+        displaces_unchanged: bool,
     ) -> bool {
-        let Some(served) = &self.active.served_entries else { return false };
-        let mut gateways = gateway_growth(part, document, served, &self.active.recent_entries);
-        let large = large_namespaces(claims, gateways.iter().map(|(owner, own)| (*owner, own.bytes)));
-        let new = served.new_gateways(part, document);
-        gateways.retain(|owner, _| large.contains(&*owner.id.name.namespace) && !new.contains_key(owner));
-        let mut has_progress = false;
-        for (listener, name, _) in gateways.values().flat_map(|own| &own.postponable) {
-            has_progress |= self.postpone_listener(listener, name);
-        }
-        let grown =
-            gateways.iter().map(|(owner, own)| (*owner, own.urgent_bytes)).filter(|(_, bytes)| *bytes > 0);
-        has_progress || may_reject && self.reject_larger_half(grown.collect())
+        let served = || gateways.values().filter(|gateway| !gateway.is_new);
+        let urgent = served().flat_map(|gateway| &gateway.urgent).filter(|_| displaces_unchanged);
+        let (new, grown) = urgent.partition(|own| own.restriction == ListenerRestriction::Postponed);
+        let stages: [Vec<_>; 3] = [served().flat_map(|gateway| &gateway.postponable).collect(), new, grown];
+        stages
+            .iter()
+            .any(|stage| stage.iter().fold(false, |has_progress, own| own.restrict(self) | has_progress))
     }
 
-    fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
+    /// Returns the Gateways of the namespaces that are not small.
+    fn gateways_of_large_namespaces<'a>(
+        &self,
+        part: &'a Part,
+        document: &Value,
+        claims: &[Claim<'a>],
+    ) -> BTreeMap<&'a Owner, GatewayGrowth<'a>> {
+        let Some(served) = &self.active.served_entries else { return BTreeMap::new() };
+        let mut gateways = gateway_growth(part, document, served, &self.active.recent_entries);
+        let mut by_namespace = HashMap::<&str, usize>::new();
+        let of_gateways = gateways.iter().map(|(&owner, own)| (&*owner.id.name.namespace, own.bytes));
+        for (namespace, bytes) in
+            claims.iter().map(|claim| (claim.namespace, claim.size.bytes)).chain(of_gateways)
+        {
+            *by_namespace.entry(namespace).or_default() += bytes;
+        }
+        gateways.retain(|owner, _| by_namespace[&*owner.id.name.namespace] > SMALL_NAMESPACE_MAX.bytes);
+        gateways
+    }
+
+    pub(super) fn shrink_to(&mut self, limit: Size, part: &Part, document: &Value, total: Size) -> bool {
         let sizes: Vec<_> = sizes_by_owner(part, document).into_iter().collect();
         let shared = sizes.iter().fold(total, |rest, (_, size)| rest.without(*size));
         let growth_of = self.growth_of(part, document);
@@ -405,14 +196,14 @@ impl Rejections {
             })
             .collect();
         let excess = excess_objects(&claims, limit.without(shared));
-        if excess.iter().any(|index| claims[*index].growth.is_served())
-            && self.reject_new_gateways(part, document, &claims)
+        let gateways = self.gateways_of_large_namespaces(part, document, &claims);
+        if excess.iter().any(|index| claims[*index].growth.is_served()) && self.reject_new_gateways(&gateways)
         {
             return true;
         }
         let displaces_unchanged = excess.iter().any(|index| claims[*index].growth == Growth::None);
         if excess.iter().all(|index| claims[*index].growth.is_served())
-            && self.restrict_grown_gateways(part, document, &claims, displaces_unchanged)
+            && self.restrict_grown_gateways(&gateways, displaces_unchanged)
         {
             return true;
         }
@@ -424,74 +215,6 @@ impl Rejections {
         }
         has_progress
     }
-}
-
-/// Returns the namespaces that are not small, given the size of each Gateway.
-fn large_namespaces<'a>(
-    claims: &[Claim<'a>],
-    gateways: impl Iterator<Item = (&'a Owner, usize)>,
-) -> HashSet<&'a str> {
-    let mut by_namespace = HashMap::<&str, usize>::new();
-    let of_gateways = gateways.map(|(owner, bytes)| (&*owner.id.name.namespace, bytes));
-    for (namespace, bytes) in
-        claims.iter().map(|claim| (claim.namespace, claim.size.bytes)).chain(of_gateways)
-    {
-        *by_namespace.entry(namespace).or_default() += bytes;
-    }
-    by_namespace
-        .into_iter()
-        .filter(|(_, bytes)| *bytes > SMALL_NAMESPACE_MAX.bytes)
-        .map(|(name, _)| name)
-        .collect()
-}
-
-/// Returns the size of the routes that `patch` sets for each object.
-fn patched_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Owner, usize> {
-    let owners: HashMap<_, _> = part
-        .routes
-        .iter()
-        .filter_map(|route| Some((route.spec.name.as_deref()?, route.owner.as_deref()?)))
-        .collect();
-    let mut by_owner = BTreeMap::new();
-    for route in patch["set"]["routes"].as_array().into_iter().flatten() {
-        if let Some(owner) = route["name"].as_str().and_then(|name| owners.get(name)) {
-            *by_owner.entry(*owner).or_default() += Size::of_json(route, ENTRY_OVERHEAD_BYTES).bytes;
-        }
-    }
-    by_owner
-}
-
-/// Returns the size of each object's server names in the listeners that `patch` sets.
-fn resent_bytes_by_owner<'a>(part: &'a Part, patch: &Value) -> BTreeMap<&'a Owner, usize> {
-    let mut by_owner = BTreeMap::new();
-    for (owner, listener, host) in server_name_owners(part) {
-        if let Some(entry) = patch["set"]["listeners"][listener]["server_names"].get(host) {
-            *by_owner.entry(owner).or_default() += Size::of_json(entry, host.len()).bytes;
-        }
-    }
-    by_owner
-}
-
-/// Returns the oldest object that has a route or an entry for each pair of listener and host.
-pub(super) fn server_name_owners<'a>(part: &'a Part) -> Vec<(&'a Owner, &'a str, &'a str)> {
-    let mut names: Vec<_> =
-        part.server_name_claims.iter().map(|own| (&*own.owner, &*own.listener, &*own.server_name)).collect();
-    // The server name of an Ingress exists even if the routes for HTTPS are postponed.
-    let of_ingresses = part.routes.iter().filter(|route| route.is_of_ingress());
-    let ingress_listeners = BTreeSet::from_iter(of_ingresses.flat_map(|route| &route.spec.listeners));
-    for route in &part.routes {
-        let Some(owner) = route.owner.as_deref().filter(|_| !route.host().is_empty()) else { continue };
-        let name_at = |listener: &'a String| (owner, listener.as_str(), route.host());
-        if route.is_of_ingress() {
-            names.extend(ingress_listeners.iter().copied().map(name_at));
-        } else {
-            names.extend(route.spec.listeners.iter().map(name_at));
-        }
-    }
-    names.sort_unstable();
-    let mut seen = HashSet::new();
-    names.retain(|&(_, listener, host)| seen.insert((listener, host)));
-    names
 }
 
 /// The capacity that one object needs.
@@ -528,49 +251,9 @@ fn excess_objects(claims: &[Claim<'_>], capacity: Size) -> Vec<usize> {
     others
 }
 
-/// Returns the size of each object's routes and server names, with the other entries that no older object uses.
-pub(super) fn sizes_by_owner<'a>(part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, Size> {
-    let spec = &part.document;
-    // Each item has the owner, and a path to an entry of the JSON document.
-    let mut entries: Vec<(&Owner, [&str; 2])> = Vec::new();
-    let mut sizes = BTreeMap::<_, Size>::new();
-    let mut add = |owner, size| {
-        let sum = sizes.entry(owner).or_default();
-        *sum = *sum + size;
-    };
-    for (index, route) in part.routes.iter().enumerate() {
-        let OwnedRoute { spec: route, owner } = &**route;
-        let Some(owner) = owner.as_deref() else { continue };
-        add(owner, Size::of_json(&document["routes"][index], ENTRY_OVERHEAD_BYTES));
-        let services = route.service.iter().chain(route.split.iter().flat_map(|share| &share.service));
-        entries.extend(services.map(|name| (owner, ["services", name.as_str()])));
-        for name in route.policies.iter().chain(route.split.iter().flat_map(|share| &share.policies)) {
-            let budget =
-                spec.policies.get(name).and_then(|policy| policy.rate_limit.as_ref()?.budget.as_deref());
-            entries.push((owner, ["policies", name]));
-            entries.extend(budget.map(|name| (owner, ["budgets", name])));
-        }
-    }
-    for (owner, listener, host) in server_name_owners(part) {
-        let Some(entry) = spec.listeners.get(listener).and_then(|own| own.server_names.get(host)) else {
-            continue;
-        };
-        add(owner, Size::of_json(&document["listeners"][listener]["server_names"][host], host.len()));
-        entries.extend(entry.certificates.iter().map(|name| (owner, ["certificates", name.as_str()])));
-        let services = entry.service.iter().chain(entry.split.iter().flat_map(|share| &share.service));
-        entries.extend(services.map(|name| (owner, ["services", name.as_str()])));
-    }
-    entries.sort_unstable();
-    let mut counted_entries = HashSet::new();
-    for (owner, [section, name]) in entries.into_iter().filter(|(_, path)| counted_entries.insert(*path)) {
-        add(owner, Size::of_json(&document[section][name], name.len() + ENTRY_OVERHEAD_BYTES));
-    }
-    sizes
-}
-
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
+pub(super) mod tests {
+    use std::{collections::HashSet, sync::Arc};
 
     use gogate_config::spec::{ListenerSpec, RouteSpec, ServerNameSpec};
     use kube::core::ObjectMeta;
@@ -578,7 +261,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        part::{names::entry_name, patch_between_parts},
+        part::{
+            names::entry_name,
+            output::{Nesting, OwnedRoute},
+        },
         resources::{Kind, ObjectId, QualifiedName},
     };
 
@@ -638,7 +324,7 @@ mod tests {
         assert_eq!(excess([claim("catalog", 4200, Growth::Modest), shop(4000, Growth::None)]), [0]);
     }
 
-    fn owner(name: &str) -> Arc<Owner> {
+    pub fn owner(name: &str) -> Arc<Owner> {
         let id = ObjectId { kind: Kind::HttpRoute, name: QualifiedName::new(name, "web") };
         let mut object = Object::new(id, ObjectMeta::default(), ());
         object.revision = name.len() as u64;
@@ -660,13 +346,14 @@ mod tests {
         let listener = ListenerSpec { address: Some("x".repeat(2 << 20)), ..ListenerSpec::default() };
         part.document.listeners.insert("new".into(), listener);
         part.gateway_listeners.insert(gateway, vec!["new".into()]);
+        part.gateway_hostnames.insert("new".into(), [(String::new(), Nesting::Outermost)].into());
         assert!(rejections.shrink_to_limit(&part));
         assert_eq!(rejections.oversized_namespaces, HashSet::from(["gateway".to_owned()]));
     }
 
     #[test]
     fn the_new_listeners_of_a_served_gateway_displace_no_served_route() {
-        for is_optional in [true, false] {
+        for nesting in [Nesting::Outermost, Nesting::Nested] {
             let spec = RouteSpec {
                 name: Some(entry_name("shop/web", &())),
                 listeners: vec!["x".repeat(7 << 20)],
@@ -684,35 +371,13 @@ mod tests {
             let entry =
                 ServerNameSpec { certificates: vec!["x".repeat(2 << 20)], ..ServerNameSpec::default() };
             part.document.listeners["edge"].server_names.insert("new.test".into(), entry);
-            let key = ("edge".to_owned(), "new.test".to_owned());
-            part.optional_server_names.extend(is_optional.then(|| key.clone()));
+            part.gateway_hostnames.insert("edge".into(), [("new.test".into(), nesting)].into());
             assert!(rejections.shrink_to_limit(&part));
-            assert_eq!(rejections.is_postponed_listener(&key), is_optional);
-            assert!(rejections.oversized_namespaces.iter().eq((!is_optional).then_some("gateway")));
+            assert_eq!(rejections.restriction_of("edge", "new.test"), Some(ListenerRestriction::Postponed));
+            assert!(rejections.oversized_namespaces.is_empty());
+            // The controller tries the listener again when routes are removed.
+            assert!(rejections.has_oversized_objects());
         }
-    }
-
-    #[test]
-    fn a_listener_change_beyond_the_budget_displaces_the_largest_namespace_only_in_a_lasting_shortage() {
-        let part_with = |address: &str| {
-            let route = |(namespace, kib): (&str, usize)| {
-                let (name, listeners) = (Some(entry_name(namespace, &())), vec!["x".repeat(kib << 10)]);
-                let spec = RouteSpec { name, listeners, ..RouteSpec::default() };
-                Arc::new(OwnedRoute { spec, owner: Some(owner(namespace)) })
-            };
-            let routes = [("shop", 100), ("customers", 900), ("website", 1)].map(route).into();
-            let mut part = Part { routes, ..Part::default() };
-            let listener = ListenerSpec { address: Some(address.into()), ..ListenerSpec::default() };
-            part.document.listeners.insert("web".into(), listener);
-            part
-        };
-        let (active, part) = (part_with(":80"), part_with(":81"));
-        let patch = patch_between_parts(&active, &part).unwrap();
-        let mut rejections = Rejections::default();
-        rejections.active.served_entries = Some(ServedEntries::of(&active.complete_document().to_json()));
-        assert!(!rejections.relieve_memory(&active, &part, &patch, 1000, false));
-        assert!(rejections.relieve_memory(&active, &part, &patch, 1000, true));
-        assert_eq!(rejections.oversized_namespaces, HashSet::from(["customers".to_owned()]));
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use serde::Deserialize;
 
-use super::{limits::Size, output::Part};
+use super::{output::Part, size::Size};
 
 // These estimates include both running an entry and compiling it again. They decide only about one change, because the memory is
 // measured again afterwards.

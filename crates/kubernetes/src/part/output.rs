@@ -33,10 +33,9 @@ pub struct Part {
     pub(crate) server_name_claims: Vec<ServerNameClaim>,
     /// The names of each Gateway's listeners.
     pub(crate) gateway_listeners: BTreeMap<Arc<Owner>, Vec<String>>,
-    /// The listeners for the ports that only ListenerSets declare.
-    pub(crate) listeners_of_sets: BTreeSet<String>,
-    /// The host names of a Gateway's own listeners whose requests no wider listener would receive, each after the name of its gogate listener.
-    pub(crate) optional_server_names: BTreeSet<(String, String)>,
+    /// The host names of the listeners that the Gateways declare themselves, by the name of their gogate listener. A port that only
+    /// ListenerSets declare is missing.
+    pub(crate) gateway_hostnames: BTreeMap<String, BTreeMap<String, Nesting>>,
 }
 
 impl Part {
@@ -72,6 +71,14 @@ pub(crate) struct OwnedRoute {
     pub spec: RouteSpec,
     /// Is `None` for the routes that all objects share.
     pub owner: Option<Arc<Owner>>,
+}
+
+/// The position of a Gateway's listener among the other listeners of its port.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Nesting {
+    Outermost,
+    /// A wider listener would receive the requests of this listener if this listener did not exist.
+    Nested,
 }
 
 /// The object that has added the entry for one server name to a listener.

@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::{
     gateway_growth::GatewayGrowth,
-    limits::server_name_owners,
     output::Part,
     recent_entries::RecentEntries,
     served::{EntryId, ServedEntries, label_of},
+    size::server_name_owners,
 };
 use crate::resources::object::Owner;
 

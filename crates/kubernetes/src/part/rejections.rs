@@ -34,8 +34,8 @@ pub struct Rejections {
     pub(crate) postponed_routes: PostponedRoutes,
     /// The Ingress hosts that use the default certificate, because the nodes lack the memory for their server names.
     postponed_server_names: HashSet<String>,
-    /// The listeners of served Gateways for which the nodes lack the memory, each as a gogate listener and a server name.
-    postponed_listeners: HashSet<(String, String)>,
+    /// The listeners of served Gateways whose growth does not fit, by the name of the gogate listener and then by host name.
+    restricted_listeners: HashMap<String, HashMap<String, ListenerRestriction>>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
@@ -46,6 +46,15 @@ pub struct Rejections {
     pub(crate) active: ActiveDocument,
     /// A random number that changes with every change of the rejections. It is 0 before the first rejection.
     pub(super) revision: u64,
+}
+
+/// The treatment of a served Gateway's listener whose growth does not fit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ListenerRestriction {
+    /// The port is served as if the listener did not exist.
+    Postponed,
+    /// The listener serves nothing, and no wider listener receives its requests.
+    Closed,
 }
 
 struct RejectedRoute {
@@ -173,21 +182,29 @@ impl Rejections {
         self.postponed_server_names.contains(host)
     }
 
-    /// Returns `false` if the listener was already postponed.
-    pub(super) fn postpone_listener(&mut self, listener: &str, server_name: &str) -> bool {
+    /// Returns `false` if the listener was already restricted.
+    pub(super) fn restrict_listener(
+        &mut self,
+        listener: &str,
+        hostname: &str,
+        restriction: ListenerRestriction,
+    ) -> bool {
         self.revision = new_revision();
-        self.postponed_listeners.insert((listener.to_owned(), server_name.to_owned()))
+        let of_port = self.restricted_listeners.entry(listener.to_owned()).or_default();
+        let is_new = !of_port.contains_key(hostname);
+        of_port.entry(hostname.to_owned()).or_insert(restriction);
+        is_new
     }
 
-    pub(super) fn is_postponed_listener(&self, key: &(String, String)) -> bool {
-        self.postponed_listeners.contains(key)
+    pub(crate) fn restriction_of(&self, listener: &str, hostname: &str) -> Option<ListenerRestriction> {
+        self.restricted_listeners.get(listener)?.get(hostname).copied()
     }
 
     pub(crate) fn has_oversized_objects(&self) -> bool {
         !self.oversized.is_empty()
             || self.has_excess_expressions
             || !self.postponed_routes.is_empty()
-            || !self.postponed_listeners.is_empty()
+            || !self.restricted_listeners.is_empty()
     }
 
     pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {

@@ -3,7 +3,7 @@
 //! The comparison uses only the active part as the gateway reports it, so that a restarted controller comes to the same result.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     hash::Hash,
 };
 
@@ -55,6 +55,7 @@ pub(crate) struct ServedEntries {
     /// The label and the size of each route, by the route's listeners and match.
     pub(super) matches: HashMap<String, (EntryId, usize)>,
     server_names: HashSet<String>,
+    hosts_by_listener: HashMap<String, HashMap<String, bool>>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
     expressions: HashSet<(String, String)>,
 }
@@ -92,27 +93,17 @@ impl ServedEntries {
             bytes,
             routes_by_label,
             matches,
+            hosts_by_listener: hosts_by_listener(active),
             expressions: items(&active["routes"]).filter_map(expression).collect(),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
         }
     }
 
-    /// Returns the size of the listeners of each Gateway that has none in the active part, without the server names of other objects.
-    /// `document` is the JSON of `part`.
-    pub(super) fn new_gateways<'a>(&self, part: &'a Part, document: &Value) -> BTreeMap<&'a Owner, usize> {
-        let is_served = |name: &String| self.bytes.contains_key(&EntryId::Listener(name.clone()));
-        let new = part.gateway_listeners.iter().filter(|(_, names)| !names.iter().any(is_served));
-        let mut claimed = HashMap::<&str, usize>::new();
-        for claim in &part.server_name_claims {
-            *claimed.entry(&claim.listener).or_default() +=
-                claim.server_name.len() + claimed_bytes(document, claim);
-        }
-        let bytes_of = |name: &String| {
-            let bytes = document["listeners"].get(name).map_or(0, |own| own.to_string().len());
-            bytes.saturating_sub(claimed.get(name.as_str()).copied().unwrap_or_default())
-        };
-        let sizes = new.map(|(owner, names)| (&**owner, names.iter().map(bytes_of).sum()));
-        sizes.filter(|(_, bytes)| *bytes > 0).collect()
+    /// Returns the host patterns of a listener's routes, each with whether one of its routes has policies or denies requests. The routes
+    /// that respond with 404 do not count.
+    pub(super) fn hosts_of_listener(&self, listener: &str) -> impl Iterator<Item = (&str, bool)> {
+        let hosts = self.hosts_by_listener.get(listener).into_iter().flatten();
+        hosts.map(|(host, has_policies)| (&**host, *has_policies))
     }
 
     /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
@@ -227,6 +218,19 @@ fn listener_bytes(name: &str, listener: &Value) -> Vec<(EntryId, usize)> {
     let own_bytes = listener.to_string().len() - sizes.iter().map(|(_, bytes)| bytes).sum::<usize>();
     sizes.push((EntryId::Listener(name.to_owned()), own_bytes));
     sizes
+}
+
+fn hosts_by_listener(document: &Value) -> HashMap<String, HashMap<String, bool>> {
+    let mut by_listener = HashMap::<_, HashMap<_, bool>>::new();
+    for route in items(&document["routes"]).filter(|route| route["respond"]["status"] != 404) {
+        let has_policies = route["respond"]["status"] == 500
+            || items(&route["split"]).chain([route]).any(|target| !target["policies"].is_null());
+        for listener in items(&route["listeners"]).filter_map(Value::as_str) {
+            let hosts = by_listener.entry(listener.to_owned()).or_default();
+            *hosts.entry(host_of(route).to_owned()).or_default() |= has_policies;
+        }
+    }
+    by_listener
 }
 
 fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use super::{
     active::ActiveDocument,
-    limits::server_name_owners,
     output::Part,
     postponed_routes::wider_hosts,
     served::{ENTRY_OVERHEAD_BYTES, EntryId, ServedEntries},
+    size::server_name_owners,
 };
 use crate::resources::{Kind, object::Owner};
 

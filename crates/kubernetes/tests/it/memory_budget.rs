@@ -131,6 +131,7 @@ fn new_gateways_leave_memory_for_the_listener_changes_of_another_namespace() {
 #[test]
 fn the_certificates_of_served_ingresses_are_not_stored_beyond_the_budget() {
     let servers = servers_with_a_shop(|state| {
+        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
         (0..60).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 7, true));
     });
     servers.update(|state| {

@@ -1,4 +1,4 @@
-//! The listeners that are added to served Gateways count against the nodes' memory.
+//! The listeners and hosts that are added to served Gateways count against the nodes' memory.
 
 use serde_json::{Value, json};
 
@@ -15,19 +15,24 @@ fn listeners(hosts: impl IntoIterator<Item = String>) -> Value {
 
 /// Returns full servers on which each of the Gateways `saas/g0`, `saas/g1` and so on has the listener `first.gN.test`.
 fn full_servers_with_gateways(count: usize) -> MockServers {
-    full_servers(|state| {
-        for number in 0..count {
-            let spec = json!({ "gatewayClassName": "gogate", "listeners": listeners([format!("first.g{number}.test")]) });
-            add(state, "gateways", &format!("saas/g{number}"), json!({ "spec": spec }));
-        }
-    })
+    full_servers(|state| add_gateways(state, count))
+}
+
+fn add_gateways(state: &mut MockState, count: usize) {
+    for number in 0..count {
+        let spec = json!({ "gatewayClassName": "gogate", "listeners": listeners([format!("first.g{number}.test")]) });
+        add(state, "gateways", &format!("saas/g{number}"), json!({ "spec": spec }));
+    }
+}
+
+fn gateway(state: &mut MockState, number: usize) -> &mut Value {
+    let gateways = state.objects.get_mut("gateways").unwrap();
+    gateways.iter_mut().find(|own| own["metadata"]["name"] == format!("g{number}")).unwrap()
 }
 
 /// Gives a Gateway one listener for each label, which is followed by the Gateway's domain.
 fn set_listeners(state: &mut MockState, number: usize, labels: impl IntoIterator<Item = impl AsRef<str>>) {
-    let gateways = state.objects.get_mut("gateways").unwrap();
-    let gateway = gateways.iter_mut().find(|own| own["metadata"]["name"] == format!("g{number}")).unwrap();
-    gateway["spec"]["listeners"] =
+    gateway(state, number)["spec"]["listeners"] =
         listeners(labels.into_iter().map(|label| format!("{}.g{number}.test", label.as_ref())));
     state.watch_generation += 1;
 }
@@ -60,34 +65,139 @@ fn a_new_listener_below_a_wildcard_listener_is_served_when_the_memory_is_full() 
     servers.wait_until(|state| part_contains(state, "admin.g0.test") && part_contains(state, "*.g0.test"));
 }
 
-#[test]
-fn listeners_below_wildcards_exceed_the_budget_only_by_the_overdraft_of_their_namespace() {
-    const GATEWAYS: usize = 40;
-    let servers = full_servers_with_gateways(GATEWAYS);
+/// Starts a controller, and waits until it has applied a change.
+fn apply_change(servers: &MockServers, change: impl FnOnce(&mut MockState)) {
     let versions = servers.update(|state| {
-        for number in 0..GATEWAYS {
-            set_listeners(
-                state,
-                number,
-                ["*".to_owned()].into_iter().chain((0..63).map(|index| format!("customer{index}"))),
-            );
-        }
+        change(state);
+        // Without any change of the part, the test could not tell when the controller has finished.
+        renew_shop_certificate(state);
         state.parts.len()
     });
     let _controller = servers.start_controller();
     servers.wait_until(|state| state.parts.len() > versions);
+}
+
+#[test]
+fn listeners_below_wildcards_exceed_the_budget_only_by_the_overdraft_of_their_namespace() {
+    const GATEWAYS: usize = 40;
+    let labels = |customers| {
+        ["*".to_owned()].into_iter().chain((0..customers).map(|index| format!("customer{index}")))
+    };
+    let servers = full_servers(|state| {
+        add_gateways(state, GATEWAYS);
+        (0..GATEWAYS).for_each(|number| set_listeners(state, number, labels(1)));
+    });
+    apply_change(&servers, |state| (0..GATEWAYS).for_each(|number| set_listeners(state, number, labels(63))));
     servers.update(|state| {
-        let grown =
-            (0..GATEWAYS).filter(|number| part_contains(state, &format!("customer0.g{number}.test"))).count();
-        assert!((1..GATEWAYS * 3 / 4).contains(&grown), "{grown}");
+        let part = state.parts.last().unwrap().to_string();
+        let count = |label: &str| part.matches(&format!("\"{label}")).count();
+        assert_eq!([count("*.g"), count("customer0.g")], [GATEWAYS; 2]);
+        assert!((2 * GATEWAYS..GATEWAYS * 48).contains(&count("customer")), "{}", count("customer"));
         assert!(serves(state, "shop-web.shop.test"));
     });
+}
+
+/// The number of Gateways in [`full_servers_with_http_gateways`].
+const HTTP_GATEWAYS: usize = 8;
+
+/// Returns an HTTP listener for a host below the domain of a Gateway. The domain is long, so that a few Gateways exceed the overdraft.
+fn http_listener(gateway: usize, label: &str) -> Value {
+    let (name, namespaces) = (label.replace('*', "all"), json!({ "namespaces": { "from": "All" } }));
+    json!({ "name": name, "protocol": "HTTP", "port": 80, "hostname": http_host(gateway, label), "allowedRoutes": namespaces })
+}
+
+fn http_host(gateway: usize, label: &str) -> String {
+    format!("{label}.{}.g{gateway}.test", "x".repeat(60))
+}
+
+fn customer_labels() -> Vec<String> {
+    (0..60).map(|index| format!("customer{index}")).collect()
+}
+
+/// Returns full servers on which each Gateway of `saas` has a listener for each of the `labels`, and a route of the shop with `filters`.
+/// That route has the hosts of all customers, and the host `www`.
+fn full_servers_with_http_gateways(labels: &[String], filters: &Value) -> MockServers {
+    full_servers(|state| {
+        state.compiled_bytes_max = Some(2 << 20);
+        for number in 0..HTTP_GATEWAYS {
+            let listeners = Vec::from_iter(labels.iter().map(|label| http_listener(number, label)));
+            let sets = json!({ "namespaces": { "from": "All" } });
+            let spec =
+                json!({ "gatewayClassName": "gogate", "listeners": listeners, "allowedListeners": sets });
+            add(state, "gateways", &format!("saas/g{number}"), json!({ "spec": spec }));
+            let spec = json!({
+                "parentRefs": [{ "name": format!("g{number}"), "namespace": "saas" }],
+                "hostnames": Vec::from_iter(customer_labels().iter().chain([&"www".to_owned()]).map(|label| http_host(number, label))),
+                "rules": [{ "matches": [{ "path": { "value": "/app" } }], "filters": filters, "backendRefs": [{ "name": "web", "port": 80 }] }],
+            });
+            add(state, "httproutes", &format!("shop/r{number}"), json!({ "spec": spec }));
+        }
+    })
+}
+
+fn add_http_listeners(state: &mut MockState, labels: &[String]) {
+    for number in 0..HTTP_GATEWAYS {
+        let listeners = gateway(state, number)["spec"]["listeners"].as_array_mut().unwrap();
+        listeners.extend(labels.iter().map(|label| http_listener(number, label)));
+    }
+}
+
+/// Returns the number of customers' hosts that are forwarded to a service, and the number that have a 404 route.
+fn count_forwarded_and_isolated_hosts(state: &mut MockState) -> (usize, usize) {
+    let routes = state.parts.last().unwrap()["routes"].as_array().unwrap();
+    let is_of_customer =
+        |route: &&Value| route["match"]["host"].as_str().is_some_and(|host| host.starts_with("customer"));
+    let (isolated, forwarded): (Vec<_>, Vec<_>) =
+        routes.iter().filter(is_of_customer).partition(|route| route["respond"]["status"] == 404);
+    (forwarded.len(), isolated.len())
+}
+
+#[test]
+fn a_new_wildcard_listener_beyond_the_overdraft_takes_no_served_host_offline() {
+    let servers = full_servers_with_http_gateways(&customer_labels(), &json!([]));
+    apply_change(&servers, |state| add_http_listeners(state, &["*".to_owned()]));
+    let (forwarded, isolated) = servers.update(count_forwarded_and_isolated_hosts);
+    assert_eq!(forwarded, 60 * HTTP_GATEWAYS);
+    assert!((60..forwarded).contains(&isolated), "{isolated}");
+}
+
+#[test]
+fn the_wildcard_listener_of_a_listener_set_does_not_count_against_its_gateway() {
+    let servers = full_servers_with_http_gateways(&customer_labels(), &json!([]));
+    apply_change(&servers, |state| {
+        for number in 0..HTTP_GATEWAYS {
+            let parent = json!({ "name": format!("g{number}"), "namespace": "saas" });
+            let spec = json!({ "parentRef": parent, "listeners": [http_listener(number, "*")] });
+            add(state, "listenersets", &format!("blog/set{number}"), json!({ "spec": spec }));
+        }
+    });
+    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (60 * HTTP_GATEWAYS, 60 * HTTP_GATEWAYS));
+}
+
+#[test]
+fn the_hosts_of_a_postponed_listener_stay_with_the_wildcard_listener() {
+    let servers = full_servers_with_http_gateways(&["*".to_owned()], &json!([]));
+    apply_change(&servers, |state| add_http_listeners(state, &customer_labels()));
+    let (forwarded, isolated) = servers.update(count_forwarded_and_isolated_hosts);
+    assert_eq!(forwarded, 60 * HTTP_GATEWAYS);
+    assert!((1..forwarded).contains(&isolated), "{isolated}");
+}
+
+#[test]
+fn a_wildcard_listener_never_receives_a_host_with_policies_whose_own_listener_does_not_fit() {
+    let filters =
+        json!([{ "type": "RequestHeaderModifier", "requestHeaderModifier": { "remove": ["x-user"] } }]);
+    let servers = full_servers_with_http_gateways(&["*".to_owned()], &filters);
+    apply_change(&servers, |state| add_http_listeners(state, &customer_labels()));
+    let (forwarded, isolated) = servers.update(count_forwarded_and_isolated_hosts);
+    assert_eq!(isolated, 60 * HTTP_GATEWAYS);
+    assert!((1..isolated).contains(&forwarded), "{forwarded}");
 }
 
 #[test]
 fn the_new_ports_of_listener_sets_do_not_count_against_their_gateway() {
     let servers = full_servers_with_gateways(0);
-    servers.update(|state| {
+    apply_change(&servers, |state| {
         for set in 0..8 {
             let listener = |number: u16| {
                 let (port, hostname) = (1000 + set * 64 + number, format!("c{number}.set{set}.test"));
@@ -96,12 +206,36 @@ fn the_new_ports_of_listener_sets_do_not_count_against_their_gateway() {
             let spec = json!({ "parentRef": { "name": "edge" }, "listeners": Vec::from_iter((0..64).map(listener)) });
             add(state, "listenersets", &format!("shop/set{set}"), json!({ "spec": spec }));
         }
-        renew_shop_certificate(state);
     });
-    let versions = servers.update(|state| state.parts.len());
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| state.parts.len() > versions);
     servers.update(|state| {
         assert!(part_contains(state, "k8s.shop.edge.80.") && !part_contains(state, ".set7.test"));
     });
+}
+
+#[test]
+fn a_route_is_not_programmed_until_its_new_host_is_served() {
+    let servers = full_servers(|state| {
+        let rule = json!({ "backendRefs": [{ "name": "web", "port": 80 }] });
+        let spec = json!({ "parentRefs": [{ "name": "edge" }], "hostnames": ["old.test"], "rules": [rule] });
+        add(state, "httproutes", "saas/api", json!({ "spec": spec }));
+    });
+    servers.update(|state| {
+        state.objects.get_mut("httproutes").unwrap()[0]["spec"]["hostnames"] =
+            json!(["old.test", "new.test"]);
+        state.objects.get_mut("httproutes").unwrap()[0]["metadata"]["generation"] = json!(2);
+    });
+    let has_reason = |state: &MockState, reason: &str| {
+        let conditions = state.statuses.get("api").and_then(|own| own["parents"][0]["conditions"].as_array());
+        let mut conditions = conditions.into_iter().flatten();
+        conditions.any(|own| {
+            own["type"] == "Programmed" && own["reason"] == reason && own["observedGeneration"] == 2
+        })
+    };
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_reason(state, "Pending"));
+    servers.update(|state| {
+        assert!(serves(state, "old.test") && !serves(state, "new.test"));
+        state.reported_bytes_max = None;
+    });
+    servers.wait_until(|state| has_reason(state, "Programmed") && serves(state, "new.test"));
 }

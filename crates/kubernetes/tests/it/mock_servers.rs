@@ -61,6 +61,8 @@ pub struct MockState {
     pub reported_bytes_max: Option<usize>,
     /// The messages of the events, each after the name of its object.
     pub events: Vec<String>,
+    /// The status that was last written for each object, by the object's name.
+    pub statuses: BTreeMap<String, Value>,
     /// The lines that the controllers have logged.
     pub log: Vec<String>,
 }
@@ -226,6 +228,10 @@ impl MockState {
                 let items: Vec<_> =
                     self.objects.get(kind).into_iter().flatten().filter(is_selected).collect();
                 (200, json!({ "metadata": { "resourceVersion": "1" }, "items": items }))
+            }
+            "PATCH" if kind == "status" => {
+                self.statuses.insert(path.rsplit('/').nth(1).unwrap().to_owned(), body["status"].clone());
+                (200, body)
             }
             "POST" if kind == "events" => {
                 self.events.push(format!("{} {}", body["involvedObject"]["name"], body["message"]));
