@@ -17,6 +17,7 @@ mod inputs;
 mod instance;
 mod listeners;
 mod matches;
+mod named_hosts;
 mod overrides;
 mod ports;
 mod precedence;
@@ -33,12 +34,13 @@ pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owne
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use self::{
-    attachment::Attachment,
+    attachment::{Attachment, DeniedHostname},
     backend_tls::BackendTlsPolicies,
     backends::BackendResolver,
-    http::Adjustments,
+    http::{Adjustments, Neighbours},
     inputs::{GatewayInputs, RouteInputs},
     instance::GatewayInstance,
+    named_hosts::NamedHosts,
     route_report::RouteReport,
     shared_hosts::SharedHosts,
 };
@@ -84,7 +86,8 @@ pub(crate) fn translate<'a>(
             }
         }
     }
-    let neighbours = shared_hosts.inputs();
+    let neighbours = Neighbours { shared_hosts, named_hosts: named_hosts(&routes, &attachments, &gateways) };
+    let (shared_inputs, named_inputs) = (neighbours.shared_hosts.inputs(), neighbours.named_hosts.inputs());
     let gateway_inputs: Vec<_> = gateways.iter().map(GatewayInputs::of).collect();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
@@ -93,7 +96,8 @@ pub(crate) fn translate<'a>(
     for (route, attachments) in routes.into_iter().zip(attachments) {
         let inputs = (
             route.revision,
-            neighbours.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
+            shared_inputs.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
+            named_inputs.get(&route.revision),
             RouteInputs { attachments: &attachments, gateways: &gateway_inputs },
         );
         let (parents, own_adjustments) = builder.add_unit(inputs, |builder| {
@@ -106,7 +110,7 @@ pub(crate) fn translate<'a>(
                     route,
                     &mut gateways[attachment.gateway],
                     attachment,
-                    &shared_hosts,
+                    &neighbours,
                     &mut adjustments,
                 )
             };
@@ -150,10 +154,30 @@ fn record_hosts<'a>(
         let Some(port) = port.filter(|port| port.has_expressions && listener.failure().is_none()) else {
             continue;
         };
-        for host in port.route_hosts(listener, &route.spec.hostnames) {
+        for host in port.route_hosts(&listener.spec.hostname, &route.spec.hostnames) {
             shared_hosts.add(port.node_port, host, route);
         }
     }
+}
+
+fn named_hosts<'a>(
+    routes: &[&'a Object<Route>],
+    attachments: &[Vec<Attachment<'a>>],
+    gateways: &[GatewayInstance<'a>],
+) -> NamedHosts<'a> {
+    let (mut named_hosts, mut listeners) = (NamedHosts::default(), Vec::new());
+    for (route, attachments) in routes.iter().zip(attachments) {
+        listeners.clear();
+        for attachment in attachments {
+            let gateway = &gateways[attachment.gateway];
+            let attached = attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]);
+            let working = attached.filter(|listener| listener.failure().is_none());
+            listeners
+                .extend(working.filter_map(|own| Some((gateway.ports.get(&own.port())?.node_port, own))));
+        }
+        named_hosts.add(route, &listeners);
+    }
+    named_hosts
 }
 
 fn translate_for_parent<'a>(
@@ -162,7 +186,7 @@ fn translate_for_parent<'a>(
     route: &'a Object<Route>,
     GatewayInstance { object, listeners, ports, client_certificate, .. }: &mut GatewayInstance<'a>,
     attachment: &Attachment<'a>,
-    shared_hosts: &SharedHosts<'a>,
+    neighbours: &Neighbours<'a>,
     adjustments: &mut Adjustments,
 ) -> ParentStatus {
     let report = RouteReport::default();
@@ -178,16 +202,17 @@ fn translate_for_parent<'a>(
             resolver.report.lost_host = port.lost_host(listener, route, listeners);
         }
         if is_http(route) {
-            http::add_routes(&mut resolver, listener, port, shared_hosts, adjustments);
+            http::add_routes(&mut resolver, listener, port, neighbours, adjustments);
         } else {
-            streams::add_destinations(&mut resolver, listener, port);
+            streams::add_destinations(&mut resolver, listener, port, &neighbours.named_hosts);
         }
     }
-    for listener in attachment.denied_listeners.iter().map(|index| &listeners[*index]) {
-        if let Some(port) =
-            ports.get(&listener.port()).filter(|_| is_http(route) && listener.failure().is_none())
-        {
-            http::deny_oversized(route, listener, port, adjustments);
+    for &DeniedHostname { receiver, hostname } in
+        attachment.denied_hostnames.iter().filter(|_| is_http(route))
+    {
+        let receiver = &listeners[receiver];
+        if let Some(port) = ports.get(&receiver.port()).filter(|_| receiver.failure().is_none()) {
+            http::deny_protected_rules(route, hostname, port, adjustments);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

@@ -7,7 +7,7 @@ use gogate_config::spec::{HeaderEditSpec, PolicySpec};
 use crate::{
     gateway, ingress,
     part::{
-        FULL_MEMORY, Part, PartBuilder, Rejections, TranslationCache,
+        FULL_CAPACITY, Part, PartBuilder, Rejections, TranslationCache,
         limits::{RouteQuota, SECRETS_MAX},
     },
     resources::Snapshot,
@@ -78,7 +78,7 @@ impl Translator<'_> {
         ingress::translate(&mut builder, &mut feedback, &mut quota);
         let mut part = builder.finish();
         for object in rejections.postponed_routes.remove_from(&mut part) {
-            let message = format!("the new hosts and paths are not served yet, because {FULL_MEMORY}");
+            let message = format!("the new hosts and paths are not served yet, because {FULL_CAPACITY}");
             feedback.report_postponed(object, message);
         }
         Translation { part, feedback }

@@ -1,6 +1,6 @@
 //! Extracts what the translation needs from the document that the gateway runs.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use gogate_config::{
     spec::{ListenerSpec, StreamShareSpec},
@@ -53,10 +53,21 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
             items(entry, "certificates").iter().filter_map(|name| certificates.get(name.scalar_text()?));
         active.served_hosts.extend(pairs.map(|pair| ((*pair).to_owned(), host.to_owned())));
     }
+    active.redirected_hosts = redirected_hosts(root);
     let is_marked =
         |kind: &Kind| child(root, "policies").and_then(|all| child(all, &protection_marker(*kind))).is_some();
     active.protecting_kinds = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().filter(is_marked).collect();
     (shared_policies, active)
+}
+
+fn redirected_hosts(root: &Node) -> HashSet<String> {
+    let redirecting = section(root, "policies").filter(|(_, policy)| child(policy, "https_only").is_some());
+    let policies: HashSet<_> = redirecting.map(|(name, _)| name).collect();
+    let redirects = |route: &&Node| {
+        items(route, "policies").iter().filter_map(Node::scalar_text).any(|name| policies.contains(name))
+    };
+    let routes = items(root, "routes").iter().filter(redirects);
+    routes.filter_map(|route| text(child(route, "match")?, "host")).map(str::to_owned).collect()
 }
 
 pub(super) fn stream_splits(root: &Node) -> InheritedSplits {

@@ -7,17 +7,26 @@ use std::{
 };
 
 use super::{
-    hostnames::intersect, http::has_shared_policies, instance::GatewayInstance, listeners::ResolvedListener,
-    matches::has_expression, references::admits_namespace,
+    hostnames::{covers, intersect, specificity},
+    http::has_shared_policies,
+    instance::GatewayInstance,
+    listeners::ResolvedListener,
+    matches::has_expression,
+    references::admits_namespace,
 };
 use crate::{
     part::{PartBuilder, limits::RouteQuota},
-    resources::{Kind, ObjectId, Snapshot, gateway_api::Reference, object::Object, routes::Route},
+    resources::{
+        Kind, ObjectId, Snapshot,
+        gateway_api::{Listener, Reference},
+        object::Object,
+        routes::Route,
+    },
     status::Failure,
 };
 
-/// Limits the combinations of listener, host, match and backend of one route, so that one object cannot fill the
-/// gateway document.
+/// Limits the combinations of host, match and backend of one route, so that one object cannot fill the gateway document. The limit
+/// applies to each listener, because another team can add listeners.
 const COMBINATIONS_MAX: usize = 5000;
 
 /// The result of one of a route's `parentRefs`.
@@ -27,14 +36,21 @@ pub(super) struct Attachment<'a> {
     pub gateway: usize,
     /// Indexes into the Gateway's listeners.
     pub listeners: Result<Vec<usize>, Failure>,
-    /// The listeners that a protected route would have if it were not too large.
-    pub denied_listeners: Vec<usize>,
+    pub denied_hostnames: Vec<DeniedHostname<'a>>,
+}
+
+/// The host name of a listener through which a protected route cannot be served, because the route is too large or the listener is absent.
+#[derive(Clone, Copy, Hash)]
+pub(super) struct DeniedHostname<'a> {
+    /// The index of a listener that may receive the route's requests.
+    pub receiver: usize,
+    pub hostname: &'a str,
 }
 
 impl Attachment<'_> {
     /// Returns the listeners on which the route serves or denies requests.
     pub fn affected_listeners(&self) -> impl Iterator<Item = usize> {
-        self.listeners.iter().flatten().chain(&self.denied_listeners).copied()
+        self.listeners.iter().flatten().copied().chain(self.denied_hostnames.iter().map(|own| own.receiver))
     }
 }
 
@@ -73,33 +89,35 @@ impl<'a> ParentIndex<'a> {
             let all = &gateways[gateway].listeners;
             let listeners = select_listeners(builder.snapshot, all, candidates, &owner, parent, route);
             selected.extend(listeners.iter().flatten().map(|listener| (gateway, *listener)));
-            attachments.push(Attachment { parent, gateway, listeners, denied_listeners: Vec::new() });
+            attachments.push(Attachment { parent, gateway, listeners, denied_hostnames: Vec::new() });
         }
-        let hosts = selected.iter().map(|&(gateway, listener)| {
-            intersect(&gateways[gateway].listeners[listener].spec.hostname, &route.spec.hostnames).len()
-        });
-        let per_host =
-            route.spec.rules.iter().map(|rule| rule.matches.len().max(1) * rule.backend_refs.len().max(1));
-        let hosts: usize = hosts.sum();
-        let admission = if hosts * per_host.sum::<usize>() > COMBINATIONS_MAX {
-            Err(format!(
-                "the route has more than {COMBINATIONS_MAX} combinations of listener, host, match and backend; use wildcards or fewer matches"
-            ))
-        } else {
-            let matches: usize = route.spec.rules.iter().map(|rule| rule.matches.len().max(1)).sum();
-            quota.admit(route, hosts * matches, builder.rejections)
-        };
-        if let Err(message) = admission {
-            let is_protected = route.spec.rules.iter().any(|rule| has_shared_policies(route, rule));
-            for attachment in &mut attachments {
-                let selected =
-                    replace(&mut attachment.listeners, Err(Failure::new("UnsupportedValue", &message)));
-                attachment.denied_listeners = selected.ok().filter(|_| is_protected).unwrap_or_default();
-                let GatewayInstance { listeners, ports, .. } = &mut gateways[attachment.gateway];
-                for &listener in &attachment.denied_listeners {
-                    ports.entry(listeners[listener].port()).and_modify(|port| port.has_expressions = true);
-                }
+        let admission = admit(builder, gateways, quota, route, &selected);
+        let is_protected = route.spec.rules.iter().any(|rule| has_shared_policies(route, rule));
+        for attachment in &mut attachments {
+            let gateway = &mut gateways[attachment.gateway];
+            let mut unserved = Vec::new();
+            if let Err(message) = &admission {
+                let failure = Failure::new("UnsupportedValue", message);
+                unserved = replace(&mut attachment.listeners, Err(failure)).unwrap_or_default();
             }
+            if !is_protected {
+                continue;
+            }
+            let is_served =
+                |listener| admission.is_ok() && selected.contains(&(attachment.gateway, listener));
+            let mut denied =
+                exposed_hostnames(builder.snapshot, gateway, attachment.parent, route, is_served);
+            denied.extend(unserved.into_iter().map(|receiver| DeniedHostname {
+                receiver,
+                hostname: &gateway.listeners[receiver].spec.hostname,
+            }));
+            for own in &denied {
+                let port = gateway.listeners[own.receiver].port();
+                gateway.ports.entry(port).and_modify(|port| port.has_expressions = true);
+            }
+            attachment.denied_hostnames = denied;
+        }
+        if admission.is_err() {
             return attachments;
         }
         let has_expression = has_expression(&route.spec);
@@ -113,6 +131,72 @@ impl<'a> ParentIndex<'a> {
     }
 }
 
+/// Returns the message for the owner of a route that is too large for its `selected` listeners.
+fn admit<'a>(
+    builder: &PartBuilder<'_>,
+    gateways: &[GatewayInstance<'a>],
+    quota: &mut RouteQuota<'a>,
+    route: &'a Object<Route>,
+    selected: &BTreeSet<(usize, usize)>,
+) -> Result<(), String> {
+    let (mut all_hosts, mut hosts_max) = (0, 0);
+    for &(gateway, listener) in selected {
+        let hosts =
+            intersect(&gateways[gateway].listeners[listener].spec.hostname, &route.spec.hostnames).len();
+        (all_hosts, hosts_max) = (all_hosts + hosts, hosts_max.max(hosts));
+    }
+    let rules = &route.spec.rules;
+    let per_host: usize =
+        rules.iter().map(|rule| rule.matches.len().max(1) * rule.backend_refs.len().max(1)).sum();
+    if hosts_max * per_host > COMBINATIONS_MAX {
+        return Err(format!(
+            "the route has more than {COMBINATIONS_MAX} combinations of host, match and backend on one listener; use wildcards or fewer matches"
+        ));
+    }
+    let matches: usize = rules.iter().map(|rule| rule.matches.len().max(1)).sum();
+    quota.admit(route, all_hosts * matches, builder.rejections)
+}
+
+/// Returns the absent listeners of `parent` whose requests may reach other routes of the namespace of `route`. `is_served` receives the
+/// index of a listener, and returns whether `route` itself is attached to that listener.
+fn exposed_hostnames<'a>(
+    snapshot: &Snapshot,
+    gateway: &GatewayInstance<'a>,
+    parent: &Reference,
+    route: &Object<Route>,
+    is_served: impl Fn(usize) -> bool,
+) -> Vec<DeniedHostname<'a>> {
+    let owner = parent.target(Kind::Gateway, route.namespace());
+    let is_selected = |(id, spec): &&(&ObjectId, &Listener)| {
+        owner.as_ref() == Some(*id)
+            && selects(parent, spec)
+            && !intersect(&spec.hostname, &route.spec.hostnames).is_empty()
+    };
+    let expose = |&(_, absent): &(&ObjectId, &'a Listener)| {
+        let wider = gateway.listeners.iter().enumerate().filter(|(_, other)| {
+            other.spec.port == absent.port
+                && other.failure().is_none()
+                && other.route_kinds.iter().any(|kind| matches!(kind, Kind::HttpRoute | Kind::GrpcRoute))
+                && covers(&other.spec.hostname, &absent.hostname)
+        });
+        let (receiver, listener) = wider.max_by_key(|(_, other)| specificity(&other.spec.hostname))?;
+        let is_admitted = admits_namespace(
+            snapshot,
+            &listener.spec.allowed_routes.namespaces,
+            listener.owner,
+            route.namespace(),
+        );
+        (is_admitted && !is_served(receiver))
+            .then_some(DeniedHostname { receiver, hostname: &absent.hostname })
+    };
+    gateway.absent_listeners.iter().filter(is_selected).filter_map(expose).collect()
+}
+
+fn selects(parent: &Reference, listener: &Listener) -> bool {
+    parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
+        && parent.port.is_none_or(|port| port == listener.port)
+}
+
 fn select_listeners(
     snapshot: &Snapshot,
     listeners: &[ResolvedListener<'_>],
@@ -121,6 +205,12 @@ fn select_listeners(
     parent: &Reference,
     route: &Object<Route>,
 ) -> Result<Vec<usize>, Failure> {
+    if candidates.is_empty() {
+        return Err(Failure::new(
+            "NoMatchingParent",
+            format!("{owner} is not accepted; its status has the cause"),
+        ));
+    }
     let mut indexes: Vec<usize> = candidates.collect();
     let mut require = |reason, description: &str, condition: &dyn Fn(&ResolvedListener<'_>) -> bool| {
         indexes.retain(|index| condition(&listeners[*index]));
@@ -131,8 +221,7 @@ fn select_listeners(
         }
     };
     require("NoMatchingParent", "matches `sectionName` and `port`", &|listener| {
-        parent.section_name.as_ref().is_none_or(|name| *name == listener.spec.name)
-            && parent.port.is_none_or(|port| port == listener.spec.port)
+        selects(parent, listener.spec)
     })?;
     require(
         "NotAllowedByListeners",

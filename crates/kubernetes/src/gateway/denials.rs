@@ -53,7 +53,7 @@ fn host_of(route: &RouteSpec) -> &str {
 }
 
 /// Returns the text with which every path of a match begins.
-fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
+pub(super) fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
     let literal = path.clone().or_else(|| path_prefix.clone());
     literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
 }

@@ -8,6 +8,7 @@ use super::{
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
     listeners::ResolvedListener,
     matches::{covering_match, translate_match, widen},
+    named_hosts::NamedHosts,
     overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
@@ -33,15 +34,24 @@ pub(super) struct Adjustments {
     pub denials: Vec<Denial>,
 }
 
+/// The other routes on which the translation of a route depends.
+pub(super) struct Neighbours<'a> {
+    pub shared_hosts: SharedHosts<'a>,
+    pub named_hosts: NamedHosts<'a>,
+}
+
 pub(super) fn add_routes<'a>(
     resolver: &mut BackendResolver<'a, '_>,
     listener: &ResolvedListener<'a>,
     port: &Port<'a>,
-    shared_hosts: &SharedHosts<'a>,
+    Neighbours { shared_hosts, named_hosts }: &Neighbours<'a>,
     adjustments: &mut Adjustments,
 ) {
     let route = resolver.route;
-    let hosts = port.route_hosts(listener, &route.spec.hostnames);
+    let hosts = port.route_hosts(&listener.spec.hostname, &route.spec.hostnames);
+    let hosts = Vec::from_iter(
+        hosts.into_iter().map(|host| (host, named_hosts.precedents_of(route, port.node_port, host))),
+    );
     let match_all = [Match::default()];
     for (rule_index, rule) in route.spec.rules.iter().enumerate() {
         // An invalid rule keeps its matches, because its requests must not reach a rule with less protection.
@@ -63,13 +73,25 @@ pub(super) fn add_routes<'a>(
                     continue;
                 }
             };
-            for host in &hosts {
+            for (host, precedents) in &hosts {
+                let is_refused = |other: &MatchSpec| resolver.builder.has_invalid_match(host, other);
+                let remainder =
+                    match precedents.as_ref().map(|own| own.remainder((&conditions, rank), is_refused)) {
+                        None => None,
+                        Some(Ok(Some(remainder))) => Some(remainder),
+                        Some(Ok(None)) => continue,
+                        Some(Err(problem)) => {
+                            resolver.report.reject_rule(rule_index, problem);
+                            continue;
+                        }
+                    };
+                let conditions = remainder.as_ref().unwrap_or(&conditions);
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
                 let action = RouteSpec { name: Some(name), ..action.clone() };
                 let placement =
                     Placement { port, host, shared_hosts, is_protected: has_shared_policies(route, rule) };
-                let Err(problem) = placement.serve(resolver, action, (&conditions, rank), adjustments) else {
+                let Err(problem) = placement.serve(resolver, action, (conditions, rank), adjustments) else {
                     continue;
                 };
                 resolver.report.reject_rule(rule_index, problem);
@@ -78,17 +100,17 @@ pub(super) fn add_routes<'a>(
     }
 }
 
-/// Denies the paths of the protected rules of a route that is too large to be served.
-pub(super) fn deny_oversized<'a>(
+/// Denies the paths of the protected rules of a route that cannot be served through the listener for `hostname`.
+pub(super) fn deny_protected_rules<'a>(
     route: &'a Object<Route>,
-    listener: &ResolvedListener<'a>,
+    hostname: &'a str,
     port: &Port<'a>,
     adjustments: &mut Adjustments,
 ) {
     let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
     let Some(conditions) = covering_match(protected) else { return };
-    let label = format!("{}/oversized", route.id.name);
-    for host in port.route_hosts(listener, &route.spec.hostnames) {
+    let label = format!("{}/unserved", route.id.name);
+    for host in port.route_hosts(hostname, &route.spec.hostnames) {
         let name = entry_name(&label, &(&route.id, &port.listener_name, host));
         adjustments.denials.push(denial(port, host, name, conditions.clone(), PathRank::Exact));
     }

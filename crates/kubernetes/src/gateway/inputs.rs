@@ -50,6 +50,7 @@ impl Hash for RouteInputs<'_, '_> {
             let gateway = &self.gateways[attachment.gateway];
             let failure = attachment.listeners.as_ref().err().map(|failure| &failure.message);
             (gateway.client_certificate, failure, attachment.affected_listeners().count()).hash(hasher);
+            attachment.denied_hostnames.hash(hasher);
             attachment.affected_listeners().for_each(|index| (index, gateway.listeners[index]).hash(hasher));
         }
     }

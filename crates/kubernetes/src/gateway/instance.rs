@@ -16,7 +16,7 @@ use super::{
     service::{PortAllocator, manifest, service_name},
 };
 use crate::{
-    part::{ListenerRestriction, Nesting, PartBuilder, Rejections, values::check_server_name},
+    part::{FULL_CAPACITY, ListenerRestriction, PartBuilder, Rejections, values::check_server_name},
     resources::{
         Kind, ObjectId, QualifiedName,
         gateway_api::{Address, ClientValidation, Gateway, Listener, ListenerSet},
@@ -34,6 +34,9 @@ pub(super) struct GatewayInstance<'a> {
     /// The ListenerSets that name this Gateway, each with the reason why it may not attach.
     pub listener_sets: Vec<(&'a Object<ListenerSet>, Option<Failure>)>,
     pub listeners: Vec<ResolvedListener<'a>>,
+    /// The declared listeners that do not hold their host name, each after its Gateway or ListenerSet. Another listener may
+    /// receive their requests.
+    pub absent_listeners: Vec<(&'a ObjectId, &'a Listener)>,
     pub ports: BTreeMap<GatewayPort, Port<'a>>,
     pub client_certificate: ClientCertificate,
     refusal: Option<Failure>,
@@ -74,12 +77,17 @@ impl<'a> GatewayInstance<'a> {
                 .filter(|(_, refusal)| refusal.is_none())
                 .map(|&(set, _)| (&set.id, &set.spec.listeners)),
         );
+        let refused_sets = listener_sets.iter().filter(|(_, refusal)| refusal.is_some());
+        let absent_listeners = refused_sets
+            .flat_map(|&(set, _)| set.spec.listeners.iter().map(|spec| (&set.id, spec)))
+            .collect();
         builder.set_owner(object);
         let client_certificate = resolve_client_certificate(builder, object);
         let mut gateway = Self {
             object,
             listener_sets,
             listeners: Vec::new(),
+            absent_listeners,
             ports: BTreeMap::new(),
             client_certificate,
             refusal,
@@ -101,17 +109,17 @@ impl<'a> GatewayInstance<'a> {
                 let yields_host = listener.conflict.is_some()
                     || (listener.failure().is_some() && gateway.listeners.iter().any(serves_host));
                 let hostname = (!yields_host).then_some(spec.hostname.as_str());
-                let nesting = (*owner == object.id).then(|| {
-                    let mut all = declarations.iter().flat_map(|(_, specs)| *specs);
-                    if all.any(|other| is_wider(other, spec)) { Nesting::Nested } else { Nesting::Outermost }
-                });
                 if listener.protocol.is_some()
-                    && let Err(failure) =
-                        gateway.reserve_port(builder, allocator, listener.port(), hostname, nesting)
+                    && let Err(failure) = gateway.reserve_port(builder, allocator, listener.port(), hostname)
                 {
                     listener.refusal.get_or_insert(failure);
                 }
                 listener.refusal = listener.refusal.or_else(|| gateway.refusal.clone());
+                let is_reserved =
+                    |port: &Port<'_>| hostname.is_some() && port.hostnames.last() == hostname.as_ref();
+                if !gateway.ports.get(&listener.port()).is_some_and(is_reserved) {
+                    gateway.absent_listeners.push((owner, spec));
+                }
                 gateway.listeners.push(listener);
             }
         }
@@ -119,15 +127,13 @@ impl<'a> GatewayInstance<'a> {
     }
 
     /// Reserves a port and a host name. Unusable listeners do that too, so that a missing Secret or a conflict
-    /// neither releases the Gateway's address nor hands the host to another listener. Only the Gateway's own listeners have a
-    /// `nesting`, and only these listeners can be restricted by a limit.
+    /// neither releases the Gateway's address nor hands the host to another listener.
     fn reserve_port(
         &mut self,
         builder: &mut PartBuilder<'_>,
         allocator: &mut PortAllocator<'_>,
         key: GatewayPort,
         hostname: Option<&'a str>,
-        nesting: Option<Nesting>,
     ) -> Result<(), Failure> {
         const UNAVAILABLE: &str = "PortUnavailable";
         let name = &self.object.id.name;
@@ -141,12 +147,12 @@ impl<'a> GatewayInstance<'a> {
             }
         };
         let mut restriction = None;
-        if let Some((hostname, nesting)) = hostname.zip(nesting) {
+        if let Some(hostname) = hostname {
             restriction = builder.rejections.restriction_of(&port.listener_name, hostname);
             if restriction == Some(ListenerRestriction::Postponed) {
                 return Err(lack_of_capacity("the listener is not served yet"));
             }
-            builder.record_gateway_hostname(&port.listener_name, hostname, nesting);
+            builder.record_gateway_hostname(&port.listener_name, hostname);
         }
         port.hostnames.extend(hostname.filter(|name| name.is_empty() || check_server_name(name).is_ok()));
         if restriction.is_some() {
@@ -279,17 +285,8 @@ impl<'a> GatewayInstance<'a> {
     }
 }
 
-/// Returns whether `other` would receive the requests of `own` if `own` did not exist.
-fn is_wider(other: &Listener, own: &Listener) -> bool {
-    other.port == own.port && other.hostname != own.hostname && covers(&other.hostname, &own.hostname)
-}
-
 fn lack_of_capacity(consequence: &str) -> Failure {
-    let message = format!(
-        "{consequence}, because the gateway's memory or the controller's part of the document is full; remove unused hosts and paths, \
-         or ask the gateway's operator"
-    );
-    Failure::new("Pending", message)
+    Failure::new("Pending", format!("{consequence}, because {FULL_CAPACITY}"))
 }
 
 /// Policies apply only to routes. Ignoring the annotation would leave the routes without the intended protection.

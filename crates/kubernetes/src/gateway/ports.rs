@@ -48,10 +48,9 @@ impl<'a> Port<'a> {
         }
     }
 
-    /// Returns the hosts that a route serves through `listener`. Hosts for which the port has a more specific
+    /// Returns the hosts that a route serves through the listener with the host name `own`. Hosts for which the port has a more specific
     /// listener belong to that listener alone.
-    pub fn route_hosts(&self, listener: &ResolvedListener<'a>, route: &'a [String]) -> Vec<&'a str> {
-        let own = listener.spec.hostname.as_str();
+    pub fn route_hosts(&self, own: &'a str, route: &'a [String]) -> Vec<&'a str> {
         let mut hosts = intersect(own, route);
         hosts.retain(|host| !self.hostnames.iter().any(|other| takes_host(other, own, host)));
         hosts
@@ -163,8 +162,7 @@ impl<'a> Port<'a> {
                 name: Some(entry_name(&label, &(&self.listener_name, host))),
                 ..self.place_route(fixed_response(404), host, MatchSpec::default(), PathRank::Prefix(0))
             };
-            // The gateway refuses this route only if another route already matches all of its requests.
-            _ = builder.add_route(route);
+            builder.add_fallback_route(route);
         }
     }
 
@@ -191,7 +189,7 @@ impl<'a> Port<'a> {
 }
 
 /// Attributes the next entries to `owner` if it is a ListenerSet, and returns its name then. The entries of a Gateway have no owner,
-/// because the routes of all teams depend on them. A limit can only refuse a new Gateway as a whole.
+/// because the routes of all teams depend on them.
 fn attribute_to_listener_set<'a>(
     builder: &mut PartBuilder<'a>,
     owner: Option<&ObjectId>,

@@ -197,7 +197,7 @@ impl<'a> SharedHost<'a> {
 
 /// Returns the path as it is written, the conditions and the rank of each match. Invalid matches are left out, because they receive no
 /// requests.
-fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
+pub(super) fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
     static MATCH_ALL: LazyLock<[Match; 1]> = LazyLock::new(Default::default);
     let sources = route.spec.rules.iter();
     let sources =

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::ServicePort;
 use super::{
     backends::{BackendResolver, weighted_backends},
     listeners::{Protocol, ResolvedListener},
+    named_hosts::NamedHosts,
     ports::{Port, close_connections, tls_settings},
     references::gogate_annotations,
 };
@@ -17,11 +18,13 @@ use crate::{
 /// The annotation of a UDPRoute that sets the `responses` of its listener.
 const RESPONSES_ANNOTATION: &str = "gogate.dev/udp-responses";
 
-/// Sends the connections or UDP sessions for the route's hosts to its backends, unless an older route has claimed those hosts.
+/// Sends the connections or UDP sessions for the route's hosts to its backends, unless an older route has claimed those hosts, or
+/// another route names them more specifically.
 pub(super) fn add_destinations<'a>(
     resolver: &mut BackendResolver<'a, '_>,
     listener: &ResolvedListener<'a>,
     port: &mut Port<'a>,
+    named_hosts: &NamedHosts<'a>,
 ) {
     let route = resolver.route;
     // The API allows exactly one rule.
@@ -49,14 +52,16 @@ pub(super) fn add_destinations<'a>(
     if split.is_empty() {
         split = close_connections();
     }
-    for host in port.route_hosts(listener, &route.spec.hostnames) {
+    for host in port.route_hosts(&listener.spec.hostname, &route.spec.hostnames) {
         if !host.is_empty()
             && let Err(problem) = check_server_name(host)
         {
             resolver.report.reject_rule(0, problem);
             continue;
         }
-        if !port.streams.contains_key(host) {
+        if !port.streams.contains_key(host)
+            && named_hosts.precedents_of(route, port.node_port, host).is_none()
+        {
             resolver.builder.claim_server_name(&port.listener_name, host);
             port.streams
                 .insert(host.to_owned(), ServerNameSpec { split: split.clone(), ..tls_settings(listener) });

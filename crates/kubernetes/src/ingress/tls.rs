@@ -111,14 +111,15 @@ fn ingresses_requesting_tls<'a>(
 }
 
 /// Returns `false` if there is no default certificate, or if it is valid only for other hosts. The names of an earlier version that
-/// replaces an unusable Secret are unknown. That version counts as covering the host, so that the host keeps its redirect to HTTPS.
+/// replaces an unusable Secret are unknown. That version counts as covering the hosts that are already redirected to HTTPS.
 fn default_certificate_may_cover(builder: &mut PartBuilder<'_>, host: &str) -> bool {
     let Some(name) = builder.settings.default_certificate.clone() else { return false };
-    let has_earlier_version = builder.rejections.active.key_pair_of(&name).is_some();
+    let active = &builder.rejections.active;
+    let was_covered = active.key_pair_of(&name).is_some() && active.redirected_hosts.contains(host);
     let id = ObjectId { kind: Kind::Secret, name };
     match builder.contents(&id) {
-        Ok(secret) => secret.spec.certificate().map_or(has_earlier_version, |own| own.covers(host)),
-        Err(_) => has_earlier_version && builder.rejections.is_forbidden(&id),
+        Ok(secret) => secret.spec.certificate().map_or(was_covered, |own| own.covers(host)),
+        Err(_) => was_covered && builder.rejections.is_forbidden(&id),
     }
 }
 

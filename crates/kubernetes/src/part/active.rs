@@ -29,12 +29,14 @@ pub(crate) struct ActiveDocument {
     pub key_pairs: BTreeSet<String>,
     /// The latest key pairs that the part has lost without a successor, oldest first. The gateway cannot report them.
     pub removed_key_pairs: VecDeque<String>,
-    /// The sizes of the active and the removed key pairs, as far as the controller has read their values.
-    pub key_pair_bytes: HashMap<String, usize>,
+    /// The sizes of the active secrets and the removed key pairs, as far as the controller has read their values.
+    pub secret_bytes: HashMap<String, usize>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
     /// The name of each key pair with each host for which it is served.
     pub served_hosts: HashSet<(String, String)>,
+    /// The hosts with a route that redirected to HTTPS when the document was read.
+    pub redirected_hosts: HashSet<String>,
     /// Is `None` until a limit is reached, because measuring the active part takes time.
     pub served_entries: Option<ServedEntries>,
     pub recent_entries: RecentEntries,
@@ -52,14 +54,19 @@ impl ActiveDocument {
         self.removed_key_pairs.extend(removed);
         self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_KEY_PAIRS_MAX));
         self.key_pairs.clone_from(&part.key_pairs);
-        let size_of = |name: &String| {
-            let bytes = part.secrets.get(name).map(String::len).or(self.key_pair_bytes.get(name).copied())?;
-            Some((name.clone(), bytes))
-        };
-        self.key_pair_bytes =
-            self.key_pairs.iter().chain(&self.removed_key_pairs).filter_map(size_of).collect();
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
+        let size_of = |name: &String| {
+            let bytes = part.secrets.get(name).map(String::len).or(self.secret_bytes.get(name).copied())?;
+            Some((name.clone(), bytes))
+        };
+        self.secret_bytes = self
+            .key_pairs
+            .iter()
+            .chain(&self.other_secrets)
+            .chain(&self.removed_key_pairs)
+            .filter_map(size_of)
+            .collect();
         self.served_hosts =
             served_hosts(part).map(|(pair, host)| (pair.to_owned(), host.to_owned())).collect();
     }
@@ -67,7 +74,7 @@ impl ActiveDocument {
     /// Takes over what only the controller remembers from an `earlier` reading of the document.
     pub fn inherit(&mut self, earlier: Self) {
         self.removed_key_pairs = earlier.removed_key_pairs;
-        self.key_pair_bytes = earlier.key_pair_bytes;
+        self.secret_bytes = earlier.secret_bytes;
         self.recent_entries = earlier.recent_entries;
     }
 
@@ -102,6 +109,12 @@ impl ActiveDocument {
     /// Returns the active key pair that is `name`, or an earlier value of the same Secret.
     pub fn key_pair_version_of(&self, name: &str) -> Option<&String> {
         versions_of(&self.key_pairs, name).first().copied()
+    }
+
+    /// Returns the earlier value that the active part uses in place of the stored secret `name`.
+    pub fn earlier_version_of(&self, name: &str) -> Option<&String> {
+        let versions = [&self.key_pairs, &self.other_secrets].map(|names| versions_of(names, name)).concat();
+        versions.first().copied().filter(|_| versions.iter().all(|version| *version != name))
     }
 
     /// Returns an earlier value of the key pair `name`, if it is among the latest that were removed.

@@ -1,7 +1,7 @@
 //! Decides which additions to the active part are left out when they exceed the [`MemoryBudget`].
 //!
-//! A new object without protections is left out as a whole. A served Gateway loses only its new listeners, and any other object only its
-//! new routes, which are [`PostponedRoutes`].
+//! A new object without protections is left out as a whole. A served Gateway or ListenerSet loses only its new listeners, and any other
+//! object only its new routes.
 //! Growth that cannot wait, such as a protection for a served host, is admitted up to the [`Overdrafts`] of its namespace. Beyond that, the
 //! objects and listeners that have grown are left out.
 //!
@@ -16,25 +16,33 @@ use std::{
 use serde_json::Value;
 
 use super::{
+    further_routes::route_indexes_by_owner,
     gateway_growth::{GatewayGrowth, ListenerGrowth, gateway_growth},
-    memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_key_pair, memory_of_secret},
+    memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_secret, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
-    postponed_routes::{PostponedRoutes, is_acme_challenge, is_protected, wider_hosts},
+    postponed_routes::{is_acme_challenge, is_protected},
     recent_entries::RecentEntries,
     rejections::{ListenerRestriction, Rejections},
     served::{Growth, ServedEntries, listener_entries_by_owner},
     server_names::{ServerNameGrowth, server_name_growth},
     size::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
 };
-use crate::resources::object::Owner;
+use crate::resources::{Kind, object::Owner};
 
 /// The advice for the owner of a route or a Secret that is left out.
 pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unused hosts and paths, or ask the gateway's operator to raise its memory limit";
 
-/// The certificates of served objects are admitted in any case if their namespace has at most this many secrets.
+/// The advice for the owner of a route or a listener that waits for either limit.
+pub(crate) const FULL_CAPACITY: &str = "the gateway's memory is full, or the controller's part of the document has reached its limit; remove unused hosts and paths, or ask the gateway's operator";
+
+/// The secrets of served objects are admitted in any case if their namespace has at most this many, with at most this size together.
 const FEW_SECRETS_MAX: usize = 50;
+const FEW_SECRETS_BYTES_MAX: usize = 512 << 10;
+
+/// Passwords and CA certificates up to this size are admitted in any case, because their objects deny all requests without them.
+const SMALL_SECRET_BYTES_MAX: usize = 4 << 10;
 
 /// Something that the active part lacks, and without which everything that is served keeps working.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -43,31 +51,31 @@ enum Addition<'a> {
     Object,
     /// The new hosts and paths of an object, as indexes of the part's routes, with everything else that the object adds.
     Routes(Vec<usize>),
-    /// The stored secret with a further certificate of a served object.
-    Certificate(&'a str),
-    /// The stored secret with a certificate that is much larger than the one that it replaces.
-    LargerCertificate(&'a str),
+    /// A further stored secret of a served object, with a certificate or with many passwords or CA certificates.
+    Secret(&'a str),
+    /// A stored secret that is much larger than the one that it replaces.
+    LargerSecret(&'a str),
     /// The server name that selects a certificate for this host of a served Ingress.
     ServerName(&'a str),
-    /// A new listener of a served Gateway.
+    /// A new listener of a served Gateway or ListenerSet.
     Listener(ListenerGrowth<'a>),
 }
 
 /// The memory that each addition needs.
 type Additions<'a> = BTreeMap<(&'a Owner, Addition<'a>), usize>;
 
-/// A key pair of the part that takes the place of another one.
+/// A secret of the part that takes the place of another one.
 #[derive(Clone, Copy)]
 struct Replacement<'a> {
     name: &'a str,
     owner: &'a Owner,
-    /// The size of the replaced key pair, or `None` if the controller has never read it.
+    /// The size of the replaced secret, or `None` if the controller has never read it.
     previous_bytes: Option<usize>,
 }
 
 impl Replacement<'_> {
     fn added_memory(self, part: &Part) -> usize {
-        memory_of_larger_key_pair(part, self.name, self.previous_bytes)
+        memory_of_larger_secret(part, self.name, self.previous_bytes)
     }
 }
 
@@ -120,7 +128,7 @@ struct Comparison<'a, 's> {
     document: &'s Value,
     served: &'s ServedEntries,
     recent: &'s RecentEntries,
-    postponed: &'s PostponedRoutes,
+    rejections: &'s Rejections,
 }
 
 impl<'a> Comparison<'a, '_> {
@@ -133,12 +141,11 @@ impl<'a> Comparison<'a, '_> {
         let mut sizes = sizes_by_owner(self.part, self.document);
         let new_gateways = gateways.extract_if(.., |_, gateway| gateway.is_new);
         sizes.extend(new_gateways.map(|(owner, gateway)| (owner, Size::of_bytes(gateway.bytes))));
-        let growth_by_owner = self.served.growth_by_owner(self.part, self.document);
+        sizes.retain(|owner, _| !gateways.contains_key(owner));
+        let mut growth_by_owner = self.served.growth_by_owner(self.part, self.document);
+        growth_by_owner.retain(|owner, _| owner.id.kind != Kind::ListenerSet);
         let mut listener_entries = listener_entries_by_owner(self.part, self.document);
-        let mut routes_by_owner = HashMap::<&Owner, Vec<usize>>::new();
-        for (index, route) in self.part.routes.iter().enumerate() {
-            route.owner.iter().for_each(|owner| routes_by_owner.entry(owner).or_default().push(index));
-        }
+        let mut routes_by_owner = route_indexes_by_owner(self.part);
         let (mut additions, mut namespaces) = (Additions::new(), BTreeMap::<_, NamespaceGrowth<'_>>::new());
         for (owner, size) in sizes {
             let names = server_names.remove(owner).unwrap_or_default();
@@ -170,7 +177,7 @@ impl<'a> Comparison<'a, '_> {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
             }
-            let further = self.further_routes(indexes, &routes);
+            let further = self.rejections.postponable_indexes(self.part, self.document, self.served, indexes);
             if !further.is_empty() {
                 // If these routes are postponed, the next translation shows which growth remains.
                 let memory = if is_new {
@@ -209,26 +216,6 @@ impl<'a> Comparison<'a, '_> {
             || is_acme_challenge(&route.spec)
             || is_protected(&self.part.document, route)
     }
-
-    /// Returns those of an object's routes that are new and can wait. If the object has lost matches, its new routes may receive their
-    /// requests. The routes for its present hosts are then exempt, and so is one other route for each lost match that remains,
-    /// including the matches that the object has lost recently.
-    fn further_routes(&self, mut indexes: Vec<usize>, routes: &[&Value]) -> Vec<usize> {
-        let (lost, hosts) = (self.served.lost_matches(routes), self.served.hosts_of(routes));
-        let is_replacement = |index: &mut usize| {
-            let host = self.part.routes[*index].host();
-            lost > 0 && (hosts.contains(host) || wider_hosts(host).any(|wider| hosts.contains(&*wider)))
-        };
-        indexes.retain(|index| {
-            let route = self.route(*index);
-            !self.served.has_match_of(route)
-                && !self.recent.has_match_of(route)
-                && self.postponed.accepts(&self.part.routes[*index])
-        });
-        let replacements = indexes.extract_if(.., is_replacement).count();
-        let exempt = lost.saturating_sub(replacements) + self.recent.missing_route_count(routes, self.served);
-        indexes.split_off(exempt.min(indexes.len()))
-    }
 }
 
 fn group_by_namespace<'a>(secrets: impl Iterator<Item = &'a String>) -> HashMap<&'a str, Vec<&'a String>> {
@@ -261,11 +248,12 @@ impl Rejections {
     ) -> Option<MemoryBudget> {
         let (document, nothing) = (part.complete_document().to_json(), ServedEntries::default());
         let served = self.active.served_entries.as_ref().unwrap_or(&nothing);
-        let (recent, postponed) = (&self.active.recent_entries, &self.postponed_routes);
+        let recent = &self.active.recent_entries;
         let gateways = gateway_growth(part, &document, served, recent);
         let occupied = overdrafts.measure_namespaces(part, &document, served, recent, &gateways);
-        let (mut additions, namespaces) = Comparison { part, document: &document, served, recent, postponed }
-            .growth(server_name_growth(part, &document, served, &self.active), gateways);
+        let (mut additions, namespaces) =
+            Comparison { part, document: &document, served, recent, rejections: self }
+                .growth(server_name_growth(part, &document, served, &self.active), gateways);
         budget.hold(self.held_memory());
         self.add_secrets(part, &mut additions, &mut budget);
         let is_small = |name: &str| namespaces.get(name).is_none_or(NamespaceGrowth::is_small);
@@ -302,7 +290,7 @@ impl Rejections {
         let mut has_progress = false;
         for ((owner, addition), bytes) in additions {
             let namespace = &*owner.id.name.namespace;
-            if let Addition::LargerCertificate(name) = addition {
+            if let Addition::LargerSecret(name) = addition {
                 has_progress |= !budget.take_for_renewal(bytes) && self.postpone_secret(name);
             } else if budget.take(bytes, is_small(namespace)) {
                 covered.insert(namespace);
@@ -324,14 +312,23 @@ impl Rejections {
     fn add_secrets<'a>(&self, part: &'a Part, additions: &mut Additions<'a>, budget: &mut MemoryBudget) {
         let successors = self.active.successors_in(part);
         let mut lost_pairs = group_by_namespace(self.active.key_pairs_missing_from(part));
-        let secrets = group_by_namespace(part.secret_owners.keys());
-        let has_many_secrets = |name: &str| secrets[namespace_of_entry(name)].len() > FEW_SECRETS_MAX;
+        let bytes_of = |name: &str| part.secrets.get(name).map_or(0, String::len);
+        let mut with_many_secrets = group_by_namespace(part.secret_owners.keys());
+        with_many_secrets.retain(|_, names| {
+            names.len() > FEW_SECRETS_MAX
+                || names.iter().map(|name| bytes_of(name)).sum::<usize>() > FEW_SECRETS_BYTES_MAX
+        });
+        let can_wait = |name: &str| {
+            with_many_secrets.contains_key(namespace_of_entry(name))
+                && (part.key_pairs.contains(name)
+                    || self.is_deferred(name)
+                    || bytes_of(name) > SMALL_SECRET_BYTES_MAX)
+        };
         let mut replacements = Vec::from_iter(self.renewals(part));
         for (name, owner) in self.new_secrets(part) {
             let bytes = memory_of_secret(part, name);
             let lost = lost_pairs.get_mut(namespace_of_entry(name)).filter(|_| successors.contains(name));
-            let mut of_owner =
-                additions.range_mut((owner, Addition::Object)..(owner, Addition::Certificate("")));
+            let mut of_owner = additions.range_mut((owner, Addition::Object)..(owner, Addition::Secret("")));
             if let Some(previous) = lost.and_then(Vec::pop) {
                 replacements.push(self.replacement(name, owner, previous));
             } else if let Some((_, of_addition)) = of_owner.next() {
@@ -339,16 +336,16 @@ impl Rejections {
             } else if let Some(previous) = self.active.removed_version_of(name) {
                 budget.charge(bytes);
                 replacements.push(self.replacement(name, owner, previous));
-            } else if (part.key_pairs.contains(name) || self.is_deferred(name)) && has_many_secrets(name) {
-                additions.insert((owner, Addition::Certificate(name)), bytes);
+            } else if can_wait(name) {
+                additions.insert((owner, Addition::Secret(name)), bytes);
             } else {
                 budget.charge(bytes);
             }
         }
         for replacement in replacements {
             let (Replacement { name, owner, .. }, bytes) = (replacement, replacement.added_memory(part));
-            if bytes > 0 && has_many_secrets(name) {
-                additions.insert((owner, Addition::LargerCertificate(name)), bytes);
+            if bytes > 0 && can_wait(name) {
+                additions.insert((owner, Addition::LargerSecret(name)), bytes);
             } else {
                 budget.charge(bytes);
             }
@@ -356,15 +353,14 @@ impl Rejections {
     }
 
     fn replacement<'a>(&self, name: &'a str, owner: &'a Owner, previous: &str) -> Replacement<'a> {
-        Replacement { name, owner, previous_bytes: self.active.key_pair_bytes.get(previous).copied() }
+        Replacement { name, owner, previous_bytes: self.active.secret_bytes.get(previous).copied() }
     }
 
-    /// Returns the key pairs of which the active part uses an earlier version.
+    /// Returns the secrets of which the active part uses an earlier version.
     fn renewals<'a>(&self, part: &'a Part) -> impl Iterator<Item = Replacement<'a>> {
-        let changed = part.key_pairs.iter().filter(|name| !self.active.key_pairs.contains(*name));
-        changed.filter_map(|name| {
-            let owner = part.secret_owners.get(name)?.as_deref()?;
-            Some(self.replacement(name, owner, self.active.key_pair_version_of(name)?))
+        part.secrets.keys().filter_map(|name| {
+            let previous = self.active.earlier_version_of(name)?;
+            Some(self.replacement(name, part.secret_owners.get(name)?.as_deref()?, previous))
         })
     }
 
@@ -376,7 +372,7 @@ impl Rejections {
                 self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index]));
                 true
             }
-            Addition::Certificate(name) | Addition::LargerCertificate(name) => self.postpone_secret(name),
+            Addition::Secret(name) | Addition::LargerSecret(name) => self.postpone_secret(name),
             Addition::ServerName(host) => self.postpone_server_name(host),
             Addition::Listener(listener) => listener.restrict(self),
         }

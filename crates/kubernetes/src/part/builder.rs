@@ -11,7 +11,7 @@ use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, Route
 use super::{
     cache::TranslationCache,
     names::{entry_name, protection_marker, service_content},
-    output::{Nesting, OwnedRoute, Part, ServerNameClaim},
+    output::{OwnedRoute, Part, ServerNameClaim},
     rejections::Rejections,
     route_list::{IndexedRoute, RouteList, RouteOutcome},
     values::fixed_response,
@@ -113,13 +113,10 @@ impl<'a> PartBuilder<'a> {
         self.part.gateway_listeners.insert(Owner::of(gateway), names);
     }
 
-    /// Records the host name of a listener that a Gateway declares itself.
-    pub fn record_gateway_hostname(&mut self, listener: &str, hostname: &str, nesting: Nesting) {
-        self.part
-            .gateway_hostnames
-            .entry(listener.to_owned())
-            .or_default()
-            .insert(hostname.to_owned(), nesting);
+    /// Records that the current owner, which is a Gateway or a ListenerSet, has a listener for `hostname`.
+    pub fn record_gateway_hostname(&mut self, listener: &str, hostname: &str) {
+        let hostnames = self.part.gateway_hostnames.entry(listener.to_owned()).or_default();
+        hostnames.extend(self.owner.clone().map(|owner| (hostname.to_owned(), owner)));
     }
 
     /// Attributes the entry for a server name of a listener to the current owner.
@@ -200,6 +197,14 @@ impl<'a> PartBuilder<'a> {
             self.push_route(denying);
         }
         Err(reason)
+    }
+
+    /// Adds a 404 route of a Gateway's port. If another route has the same match, the 404 route takes its place once it is postponed.
+    pub fn add_fallback_route(&mut self, spec: RouteSpec) {
+        // The gateway refuses this route only if another route already matches all of its requests.
+        if let Ok(RouteOutcome::Duplicate) = self.add_route(spec.clone()) {
+            self.part.shadowed_fallbacks.push(Arc::new(OwnedRoute { spec, owner: self.owner.clone() }));
+        }
     }
 
     /// Returns the routes so far, in the order of the document.

@@ -1,38 +1,41 @@
-//! Measures the Gateways of a part, and the growth of their listeners.
+//! Measures the Gateways and ListenerSets of a part, and the growth of their listeners.
 //!
-//! Leaving out a Gateway that is already served would remove the routes of every team that uses it. A limit therefore restricts only the
+//! Leaving out such an object while it is served would remove the routes of every team that uses it. A limit therefore restricts only the
 //! listeners that have grown, one by one.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
 
 use serde_json::Value;
 
 use super::{
     names::namespace_of_entry,
-    output::{Nesting, Part},
+    output::Part,
     postponed_routes::wider_hosts,
     recent_entries::RecentEntries,
     rejections::{ListenerRestriction, Rejections},
     served::{ENTRY_OVERHEAD_BYTES, EntryId, ServedEntries},
 };
-use crate::resources::object::Owner;
+use crate::resources::{Kind, object::Owner};
 
-/// The entries that one Gateway has in a part, without those of its ListenerSets and routes. All sizes are in bytes.
+/// The entries that the listeners of one Gateway or ListenerSet have in a part, without those of their routes. All sizes are in bytes.
 #[derive(Default)]
 pub(super) struct GatewayGrowth<'a> {
-    /// Whether the active part has none of the Gateway's ports. A new Gateway is admitted or left out as a whole.
+    /// Whether the active part has none of a Gateway's ports, or none of a ListenerSet's listeners. A new object is admitted or left out as a whole.
     pub is_new: bool,
     pub bytes: usize,
     pub server_names: Vec<EntryId>,
-    /// The size of the active routes that respond with 404 for the Gateway's listeners.
+    /// The size of the active 404 routes that have no owner.
     pub served_route_bytes: usize,
-    /// The new listeners that can wait, because no wider listener would receive their requests.
+    /// The new listeners that can wait, because no served route depends on them.
     pub postponable: Vec<ListenerGrowth<'a>>,
-    /// The growth that should not wait, such as a new port, client authentication, or a listener below a wildcard.
+    /// The growth that should not wait, such as a new port, client authentication, or a listener to which served hosts move.
     pub urgent: Vec<ListenerGrowth<'a>>,
 }
 
-/// The growth of one listener of a Gateway.
+/// The growth of one listener of a Gateway or ListenerSet.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ListenerGrowth<'a> {
     /// The name of the gogate listener for the port.
@@ -50,64 +53,76 @@ impl ListenerGrowth<'_> {
     }
 }
 
-/// Compares the Gateways of `part` with the `served` entries. `document` is the JSON of `part`.
+/// Compares the Gateways and ListenerSets of `part` with the `served` entries. `document` is the JSON of `part`.
 pub(super) fn gateway_growth<'a>(
     part: &'a Part,
     document: &Value,
     served: &ServedEntries,
     recent: &RecentEntries,
 ) -> BTreeMap<&'a Owner, GatewayGrowth<'a>> {
-    let claims = part.server_name_claims.iter();
+    let claims = part.server_name_claims.iter().filter(|claim| claim.owner.id.kind != Kind::ListenerSet);
     let mut comparison = Comparison {
         document,
         served,
         recent,
         claimed_names: claims.map(|claim| (&*claim.listener, &*claim.server_name)).collect(),
         lost_names: count_lost_server_names(part, served),
-        fallbacks: fallbacks_by_listener(part, document, served),
+        fallbacks: fallbacks_by_listener(part, document, served, recent),
+        growth: BTreeMap::new(),
+        owners_in_use: HashSet::new(),
     };
-    let mut gateways = BTreeMap::new();
-    for (owner, listeners) in &part.gateway_listeners {
-        let is_served = |name: &String| served.bytes.contains_key(&EntryId::Listener(name.clone()));
-        let mut growth =
-            GatewayGrowth { is_new: !listeners.iter().any(is_served), ..GatewayGrowth::default() };
-        for listener in listeners.iter().filter(|name| part.document.listeners.contains_key(*name)) {
-            if let Some(hostnames) = part.gateway_hostnames.get(listener) {
-                comparison.measure_port(listener, hostnames, &mut growth);
-            }
+    for (listener, hostnames) in &part.gateway_hostnames {
+        if part.document.listeners.contains_key(listener) {
+            comparison.measure_port(listener, hostnames);
         }
-        gateways.extend((growth.bytes > 0).then_some((&**owner, growth)));
     }
-    gateways
+    let Comparison { mut growth, owners_in_use, .. } = comparison;
+    for (owner, own) in &mut growth {
+        own.is_new = match part.gateway_listeners.get(*owner) {
+            Some(ports) => {
+                !ports.iter().any(|name| served.bytes.contains_key(&EntryId::Listener(name.clone())))
+            }
+            // A ListenerSet with plain HTTP may need no entries, and then the active part does not show whether it is served.
+            None => !(owners_in_use.contains(owner) || own.postponable.is_empty() && own.urgent.is_empty()),
+        };
+    }
+    growth
 }
 
 /// A route that responds with 404 for one host name of a Gateway.
 struct Fallback<'a> {
     host: &'a str,
     bytes: usize,
+    /// Whether the active part has the route's match, or had it recently.
     is_served: bool,
+    has_owner: bool,
 }
 
 struct Comparison<'a, 's> {
     document: &'s Value,
     served: &'s ServedEntries,
     recent: &'s RecentEntries,
-    /// The server names that count against other objects, each after the name of its gogate listener.
+    /// The server names that count against routes, each after the name of its gogate listener.
     claimed_names: HashSet<(&'a str, &'a str)>,
     /// The number of served server names that the part lacks, by the namespace of their Gateway.
     lost_names: HashMap<&'s str, usize>,
     fallbacks: HashMap<&'a str, Vec<Fallback<'a>>>,
+    growth: BTreeMap<&'a Owner, GatewayGrowth<'a>>,
+    /// The objects of which the active part serves a listener.
+    owners_in_use: HashSet<&'a Owner>,
 }
 
-/// The state of one listener in the active part, and the bytes that it adds.
+/// The state of one listener in the active part, and the size of its entries in the new part.
 #[derive(Default, Clone, Copy)]
 struct ListenerState {
     /// Whether the active part has a server name or a 404 route for the listener.
     has_entries: bool,
     /// Whether the active part has routes for the listener's hosts.
     has_routes: bool,
-    has_routes_with_policies: bool,
-    urgent_bytes: usize,
+    /// Whether the listener takes the memory of a server name that the part has lost.
+    is_renamed: bool,
+    bytes: usize,
+    added_bytes: usize,
 }
 
 impl ListenerState {
@@ -115,71 +130,66 @@ impl ListenerState {
         self.has_entries || self.has_routes
     }
 
-    /// A wider listener must not take over hosts that are isolated or protected today.
+    /// A wider listener must not take over the hosts that are isolated from it today.
     fn restriction(self) -> ListenerRestriction {
-        if self.has_entries || self.has_routes_with_policies {
-            ListenerRestriction::Closed
-        } else {
-            ListenerRestriction::Postponed
-        }
+        if self.has_entries { ListenerRestriction::Closed } else { ListenerRestriction::Postponed }
     }
 }
 
+type Hostnames = BTreeMap<String, Arc<Owner>>;
 type ListenerStates<'a> = BTreeMap<&'a str, ListenerState>;
 
 impl<'a> Comparison<'a, '_> {
-    /// Adds the entries of one gogate listener to `growth`. `hostnames` are those of the Gateway's own listeners on that port.
-    fn measure_port(
-        &mut self,
-        listener: &'a str,
-        hostnames: &'a BTreeMap<String, Nesting>,
-        growth: &mut GatewayGrowth<'a>,
-    ) {
+    /// Divides the entries of one gogate listener among the owners of its `hostnames`.
+    fn measure_port(&mut self, listener: &'a str, hostnames: &'a Hostnames) {
         let mut states = self.listener_states(listener, hostnames);
+        for (hostname, state) in &mut states {
+            self.measure_server_name((listener, hostname), &hostnames[*hostname], state);
+        }
         let mut port_bytes =
             bytes_without_server_names(&self.document["listeners"][listener]) + listener.len();
-        growth.bytes += port_bytes;
-        for (hostname, state) in &mut states {
-            self.measure_server_name((listener, hostname), hostnames[*hostname], state, growth);
-        }
-        for Fallback { host, bytes, is_served } in self.fallbacks.remove(listener).unwrap_or_default() {
-            growth.bytes += bytes;
-            if is_served {
-                growth.served_route_bytes += bytes;
-            } else if host.is_empty() {
+        for Fallback { host, bytes, is_served, has_owner } in
+            self.fallbacks.remove(listener).unwrap_or_default()
+        {
+            let Some(owner) = hostnames.get(host).filter(|_| !host.is_empty()) else {
                 port_bytes += bytes;
-            } else if let Some(cause) = cause_of_fallback(host, &states).and_then(|own| states.get_mut(own)) {
-                cause.urgent_bytes += bytes;
+                continue;
+            };
+            if is_served && !has_owner {
+                self.growth.entry(owner).or_default().served_route_bytes += bytes;
             }
+            let cause = if is_served { host } else { cause_of_fallback(host, &states) };
+            let state = states.entry(cause).or_default();
+            state.bytes += bytes;
+            state.added_bytes += if is_served { 0 } else { bytes };
         }
         let is_new_port =
             self.recent.occupied_bytes_of(&EntryId::Listener(listener.to_owned()), self.served) == 0;
-        let share_of_port = if is_new_port { port_bytes.div_ceil(states.len()) } else { 0 };
+        let share_of_port = port_bytes.div_ceil(states.len().max(1));
         for (hostname, state) in states {
-            let (bytes, restriction) = (state.urgent_bytes + share_of_port, state.restriction());
-            growth.urgent.extend((bytes > 0).then_some(ListenerGrowth {
+            let owner = &*hostnames[hostname];
+            self.owners_in_use.extend(state.is_in_use().then_some(owner));
+            let growth = self.growth.entry(owner).or_default();
+            growth.bytes += state.bytes + share_of_port;
+            let can_wait = !state.is_in_use() && !state.is_renamed && state.added_bytes > 0;
+            let bytes = state.added_bytes + if is_new_port { share_of_port } else { 0 };
+            let list = if can_wait { &mut growth.postponable } else { &mut growth.urgent };
+            list.extend((bytes > 0).then_some(ListenerGrowth {
                 listener,
                 hostname,
                 bytes,
-                restriction,
+                restriction: state.restriction(),
             }));
         }
     }
 
-    fn listener_states(
-        &self,
-        listener: &str,
-        hostnames: &'a BTreeMap<String, Nesting>,
-    ) -> ListenerStates<'a> {
+    fn listener_states(&self, listener: &str, hostnames: &'a Hostnames) -> ListenerStates<'a> {
         let mut states: ListenerStates<'_> =
             hostnames.keys().map(|name| (&**name, ListenerState::default())).collect();
-        for (host, has_policies) in self.served.hosts_of_listener(listener) {
-            let mut names = [host.to_owned()].into_iter().chain(wider_hosts(host));
-            let narrowest = names.find(|name| hostnames.contains_key(name));
-            if let Some(state) = narrowest.and_then(|name| states.get_mut(&*name)) {
-                state.has_routes = true;
-                state.has_routes_with_policies |= has_policies;
-            }
+        for host in self.served.hosts_of_listener(listener) {
+            let narrowest =
+                hostnames.get_key_value(host).map(|(name, _)| &**name).or_else(|| next_wider(host, &states));
+            narrowest.inspect(|name| states.entry(name).or_default().has_routes = true);
         }
         // Every port has a 404 route without a host, whatever its listeners are.
         for fallback in self.fallbacks.get(listener).into_iter().flatten().filter(|own| !own.host.is_empty())
@@ -192,9 +202,8 @@ impl<'a> Comparison<'a, '_> {
     fn measure_server_name(
         &mut self,
         (listener, hostname): (&'a str, &'a str),
-        nesting: Nesting,
+        owner: &'a Owner,
         state: &mut ListenerState,
-        growth: &mut GatewayGrowth<'a>,
     ) {
         let Some(entry) = self.document["listeners"][listener]["server_names"].get(hostname) else { return };
         let id = EntryId::ServerName { listener: listener.to_owned(), name: hostname.to_owned() };
@@ -205,46 +214,46 @@ impl<'a> Comparison<'a, '_> {
         }
         let entry_bytes = entry.to_string().len();
         let bytes = entry_bytes + hostname.len();
-        let lost = self.lost_names.get_mut(namespace_of_entry(listener)).filter(|lost| **lost > 0);
-        match lost {
-            // A renamed listener takes the memory of its previous name.
-            Some(lost) if occupied_bytes == 0 => *lost -= 1,
-            None if occupied_bytes == 0 && nesting == Nesting::Outermost => {
-                let restriction = ListenerRestriction::Postponed;
-                growth.postponable.push(ListenerGrowth { listener, hostname, bytes, restriction });
-            }
-            _ => state.urgent_bytes += entry_bytes.saturating_sub(occupied_bytes),
+        match self.lost_names.get_mut(namespace_of_entry(listener)).filter(|lost| **lost > 0) {
+            _ if occupied_bytes > 0 => state.added_bytes += entry_bytes.saturating_sub(occupied_bytes),
+            Some(lost) => (*lost, state.is_renamed) = (*lost - 1, true),
+            None => state.added_bytes += bytes,
         }
-        growth.bytes += bytes;
-        growth.server_names.push(id);
+        state.bytes += bytes;
+        self.growth.entry(owner).or_default().server_names.push(id);
     }
 }
 
-/// Returns the listener whose addition has made a new 404 route for `host` necessary, which is the listener for `host` or a wider one.
-/// Returns `None` if a ListenerSet has added the wider listener, because the Gateway's listeners are not at fault then.
-fn cause_of_fallback<'a>(host: &'a str, states: &ListenerStates<'a>) -> Option<&'a str> {
-    if !states.get(host)?.is_in_use() {
-        return Some(host);
-    }
+/// Returns the narrowest listener that covers `host`, other than the listener for `host` itself.
+fn next_wider<'a>(host: &str, states: &ListenerStates<'a>) -> Option<&'a str> {
     let mut wider = wider_hosts(host).filter(|name| name != host);
-    let (name, state) = wider.find_map(|name| states.get_key_value(&*name))?;
-    Some(if state.is_in_use() { host } else { name })
+    wider.find_map(|name| states.get_key_value(&*name)).map(|(name, _)| *name)
+}
+
+/// Returns the listener whose addition has made a new 404 route for `host` necessary. That is the listener for `host` or a wider one,
+/// which may belong to another team.
+fn cause_of_fallback<'a>(host: &'a str, states: &ListenerStates<'a>) -> &'a str {
+    next_wider(host, states)
+        .filter(|wider| states[host].is_in_use() && !states[wider].is_in_use())
+        .unwrap_or(host)
 }
 
 fn fallbacks_by_listener<'a>(
     part: &'a Part,
     document: &Value,
     served: &ServedEntries,
+    recent: &RecentEntries,
 ) -> HashMap<&'a str, Vec<Fallback<'a>>> {
     let mut fallbacks = HashMap::<_, Vec<_>>::new();
-    for (index, route) in part.routes.iter().enumerate().filter(|(_, route)| route.owner.is_none()) {
+    for (index, route) in part.routes.iter().enumerate().filter(|(_, route)| route.is_fallback()) {
         let (Some(listener), json) = (route.spec.listeners.first(), &document["routes"][index]) else {
             continue;
         };
         fallbacks.entry(&**listener).or_default().push(Fallback {
             host: route.host(),
             bytes: json.to_string().len() + ENTRY_OVERHEAD_BYTES,
-            is_served: served.has_match_of(json),
+            is_served: served.has_match_of(json) || recent.has_match_of(json),
+            has_owner: route.owner.is_some(),
         });
     }
     fallbacks

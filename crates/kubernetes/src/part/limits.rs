@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use serde_json::Value;
 
 use super::{
+    further_routes::FurtherRoutes,
     gateway_growth::{GatewayGrowth, gateway_growth},
     names::label_prefix_of,
     output::Part,
@@ -14,7 +15,10 @@ use super::{
     served::{Growth, ServedEntries},
     size::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
 };
-use crate::resources::object::{Object, Owner};
+use crate::resources::{
+    Kind,
+    object::{Object, Owner},
+};
 
 /// The gateway stores up to 16,000 secrets. The rest is for operators, and for renewed values until the old ones are deleted.
 pub(crate) const SECRETS_MAX: usize = 6000;
@@ -107,8 +111,10 @@ impl Rejections {
         let growth_of = self.growth_of(part, &document);
         let new =
             sizes_by_owner(part, &document).into_iter().filter(|(owner, _)| !growth_of(owner).is_served());
-        self.reject_larger_half(new.map(|(owner, size)| (owner, size.bytes)).collect())
-            || self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
+        self.reject_larger_half(
+            new.map(|(owner, size)| (owner, size.bytes)).collect(),
+            &self.further_routes(part, &document),
+        ) || self.shrink_to(Size { bytes: size.bytes / 5 * 4, ..Size::PART_MAX }, part, &document, size)
     }
 
     /// Returns a function that compares an object of `part` with the active part. Without an active part, all objects are new.
@@ -118,13 +124,23 @@ impl Rejections {
         document: &Value,
     ) -> impl Fn(&Owner) -> Growth + use<'a> {
         let nothing = ServedEntries::default();
-        let by_owner =
-            self.active.served_entries.as_ref().unwrap_or(&nothing).growth_by_owner(part, document);
+        let served = self.active.served_entries.as_ref().unwrap_or(&nothing);
+        let mut by_owner = served.growth_by_owner(part, document);
+        // The growth of a served ListenerSet is restricted listener by listener.
+        for (owner, set) in gateway_growth(part, document, served, &self.active.recent_entries) {
+            if owner.id.kind == Kind::ListenerSet {
+                by_owner.insert(owner, (if set.is_new { Growth::New } else { Growth::None }, 0));
+            }
+        }
         move |owner| by_owner.get(owner).map_or(Growth::New, |(growth, _)| *growth)
     }
 
-    /// Rejects objects with half of the bytes, beginning with the largest objects of the namespace that has the most.
-    pub(super) fn reject_larger_half<'a>(&mut self, bytes_by_owner: BTreeMap<&'a Owner, usize>) -> bool {
+    /// Leaves out objects with half of the bytes, or their `further` routes, beginning with the largest objects of the namespace that has the most.
+    pub(super) fn reject_larger_half<'a>(
+        &mut self,
+        bytes_by_owner: BTreeMap<&'a Owner, usize>,
+        further: &FurtherRoutes<'_>,
+    ) -> bool {
         let mut by_namespace = HashMap::<&str, usize>::new();
         for (owner, bytes) in &bytes_by_owner {
             *by_namespace.entry(&owner.id.name.namespace).or_default() += bytes;
@@ -136,21 +152,24 @@ impl Rejections {
         sizes.sort_unstable();
         let (mut left, mut has_progress) = (total, false);
         while let Some((_, bytes, owner)) = sizes.pop().filter(|_| left > total / 2) {
-            has_progress |= self.record_oversized(owner);
+            has_progress |= self.leave_out(owner, further);
             left -= bytes;
         }
         has_progress
     }
 
-    /// Rejects half of the new Gateways. Their listeners have no owner, and would otherwise displace served objects.
-    fn reject_new_gateways(&mut self, gateways: &BTreeMap<&Owner, GatewayGrowth<'_>>) -> bool {
+    /// Rejects half of the new Gateways and ListenerSets. Many of their entries have no owner, and would otherwise displace served objects.
+    pub(super) fn reject_new_gateways(&mut self, gateways: &BTreeMap<&Owner, GatewayGrowth<'_>>) -> bool {
         let new = gateways.iter().filter(|(_, gateway)| gateway.is_new);
-        self.reject_larger_half(new.map(|(owner, gateway)| (*owner, gateway.bytes)).collect())
+        self.reject_larger_half(
+            new.map(|(owner, gateway)| (*owner, gateway.bytes)).collect(),
+            &FurtherRoutes::default(),
+        )
     }
 
-    /// Postpones the new listeners of served Gateways. The urgent growth is restricted only if it `displaces_unchanged` objects, and
+    /// Postpones the new listeners of served Gateways and ListenerSets. The urgent growth is restricted only if it `displaces_unchanged` objects, and
     /// listeners are closed only if none is left to postpone. Returns whether anything was left out.
-    fn restrict_grown_gateways(
+    pub(super) fn restrict_grown_gateways(
         &mut self,
         gateways: &BTreeMap<&Owner, GatewayGrowth<'_>>,
         displaces_unchanged: bool,
@@ -164,21 +183,22 @@ impl Rejections {
             .any(|stage| stage.iter().fold(false, |has_progress, own| own.restrict(self) | has_progress))
     }
 
-    /// Returns the Gateways of the namespaces that are not small.
-    fn gateways_of_large_namespaces<'a>(
+    /// Returns the Gateways and ListenerSets of the namespaces that are not small. `sizes` has those of all objects.
+    pub(super) fn gateways_of_large_namespaces<'a>(
         &self,
         part: &'a Part,
         document: &Value,
-        claims: &[Claim<'a>],
+        sizes: &[(&'a Owner, Size)],
     ) -> BTreeMap<&'a Owner, GatewayGrowth<'a>> {
         let Some(served) = &self.active.served_entries else { return BTreeMap::new() };
         let mut gateways = gateway_growth(part, document, served, &self.active.recent_entries);
         let mut by_namespace = HashMap::<&str, usize>::new();
-        let of_gateways = gateways.iter().map(|(&owner, own)| (&*owner.id.name.namespace, own.bytes));
-        for (namespace, bytes) in
-            claims.iter().map(|claim| (claim.namespace, claim.size.bytes)).chain(of_gateways)
-        {
-            *by_namespace.entry(namespace).or_default() += bytes;
+        let others = sizes
+            .iter()
+            .filter(|(owner, _)| !gateways.contains_key(owner))
+            .map(|(owner, size)| (*owner, size.bytes));
+        for (owner, bytes) in others.chain(gateways.iter().map(|(owner, own)| (*owner, own.bytes))) {
+            *by_namespace.entry(&owner.id.name.namespace).or_default() += bytes;
         }
         gateways.retain(|owner, _| by_namespace[&*owner.id.name.namespace] > SMALL_NAMESPACE_MAX.bytes);
         gateways
@@ -196,7 +216,7 @@ impl Rejections {
             })
             .collect();
         let excess = excess_objects(&claims, limit.without(shared));
-        let gateways = self.gateways_of_large_namespaces(part, document, &claims);
+        let gateways = self.gateways_of_large_namespaces(part, document, &sizes);
         if excess.iter().any(|index| claims[*index].growth.is_served()) && self.reject_new_gateways(&gateways)
         {
             return true;
@@ -209,9 +229,9 @@ impl Rejections {
         }
         // The objects that are new or have grown much go first, because the next attempt may show that the others fit after all.
         let has_new = excess.iter().any(|index| !claims[*index].growth.is_served());
-        let mut has_progress = false;
+        let (further, mut has_progress) = (self.further_routes(part, document), false);
         for index in excess.into_iter().filter(|index| !has_new || !claims[*index].growth.is_served()) {
-            has_progress |= self.record_oversized(sizes[index].0);
+            has_progress |= self.leave_out(sizes[index].0, &further);
         }
         has_progress
     }
@@ -261,11 +281,8 @@ pub(super) mod tests {
 
     use super::*;
     use crate::{
-        part::{
-            names::entry_name,
-            output::{Nesting, OwnedRoute},
-        },
-        resources::{Kind, ObjectId, QualifiedName},
+        part::{names::entry_name, output::OwnedRoute},
+        resources::{ObjectId, QualifiedName},
     };
 
     #[test]
@@ -345,15 +362,15 @@ pub(super) mod tests {
         rejections.active.served_entries = Some(ServedEntries::of(&part.complete_document().to_json()));
         let listener = ListenerSpec { address: Some("x".repeat(2 << 20)), ..ListenerSpec::default() };
         part.document.listeners.insert("new".into(), listener);
-        part.gateway_listeners.insert(gateway, vec!["new".into()]);
-        part.gateway_hostnames.insert("new".into(), [(String::new(), Nesting::Outermost)].into());
+        part.gateway_listeners.insert(Arc::clone(&gateway), vec!["new".into()]);
+        part.gateway_hostnames.insert("new".into(), [(String::new(), gateway)].into());
         assert!(rejections.shrink_to_limit(&part));
         assert_eq!(rejections.oversized_namespaces, HashSet::from(["gateway".to_owned()]));
     }
 
     #[test]
     fn the_new_listeners_of_a_served_gateway_displace_no_served_route() {
-        for nesting in [Nesting::Outermost, Nesting::Nested] {
+        for other_hostname in ["other.test", "*.test"] {
             let spec = RouteSpec {
                 name: Some(entry_name("shop/web", &())),
                 listeners: vec!["x".repeat(7 << 20)],
@@ -371,7 +388,8 @@ pub(super) mod tests {
             let entry =
                 ServerNameSpec { certificates: vec!["x".repeat(2 << 20)], ..ServerNameSpec::default() };
             part.document.listeners["edge"].server_names.insert("new.test".into(), entry);
-            part.gateway_hostnames.insert("edge".into(), [("new.test".into(), nesting)].into());
+            let hostnames = ["new.test", other_hostname].map(|name| (name.to_owned(), owner("gateway")));
+            part.gateway_hostnames.insert("edge".into(), hostnames.into());
             assert!(rejections.shrink_to_limit(&part));
             assert_eq!(rejections.restriction_of("edge", "new.test"), Some(ListenerRestriction::Postponed));
             assert!(rejections.oversized_namespaces.is_empty());

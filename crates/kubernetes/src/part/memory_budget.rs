@@ -78,9 +78,16 @@ impl MemoryBudget {
         self.held_bytes = bytes as i64;
     }
 
-    /// Takes `bytes` from the budget if they fit.
+    /// Takes `bytes` from the budget if they fit. Small namespaces leave a quarter of the reserve to the growth that cannot wait.
     pub(super) fn take(&mut self, bytes: usize, is_small_namespace: bool) -> bool {
-        self.take_leaving(bytes, if is_small_namespace { 0 } else { self.reserve_bytes() + self.held_bytes })
+        self.take_leaving(
+            bytes,
+            if is_small_namespace {
+                self.reserve_bytes() / 4
+            } else {
+                self.reserve_bytes() + self.held_bytes
+            },
+        )
     }
 
     /// Takes `bytes` for a larger certificate of a large namespace if they fit. The previous certificate will expire, so the new one may
@@ -105,8 +112,8 @@ pub(super) fn memory_of_secret(part: &Part, name: &str) -> usize {
         + part.secrets.get(name).map_or(DEFERRED_SECRET_BYTES, String::len) * MEMORY_PER_SECRET_BYTE
 }
 
-/// Returns the memory that the key pair `name` needs beyond the one that it replaces. A deferred key pair is judged once it is stored.
-pub(super) fn memory_of_larger_key_pair(part: &Part, name: &str, previous_bytes: Option<usize>) -> usize {
+/// Returns the memory that the secret `name` needs beyond the one that it replaces. A deferred secret is judged once it is stored.
+pub(super) fn memory_of_larger_secret(part: &Part, name: &str, previous_bytes: Option<usize>) -> usize {
     let previous_bytes = previous_bytes.unwrap_or(UNKNOWN_KEY_PAIR_BYTES);
     let added_bytes = part.secrets.get(name).map_or(0, String::len).saturating_sub(previous_bytes);
     if added_bytes > previous_bytes / RENEWAL_TOLERANCE_DIVISOR {

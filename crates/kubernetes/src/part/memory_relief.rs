@@ -20,6 +20,8 @@ impl Rejections {
     /// are full. It loses the new objects of the namespaces that are large or have already lost others. Otherwise it displaces the newest
     /// large objects, which happens only if the lack of memory `is_lasting`, and therefore is no peak of traffic.
     ///
+    /// A served object loses its new routes before it is left out, and large namespaces lose their new listeners in any case.
+    ///
     /// A patch contains every changed listener as a whole. If server names make up most of the patch, its size is not the fault of the
     /// objects that have changed. It then loses its new objects, then its new certificates, and then the objects of large namespaces
     /// that add a server name. In a lasting shortage, it displaces the namespace with the most server names.
@@ -35,7 +37,7 @@ impl Rejections {
         is_lasting: bool,
     ) -> bool {
         let document = part.complete_document().to_json();
-        let growth_of = self.growth_of(part, &document);
+        let (growth_of, further) = (self.growth_of(part, &document), self.further_routes(part, &document));
         let revisions: HashSet<u64> =
             active.routes.iter().filter_map(|route| Some(route.owner.as_ref()?.revision)).collect();
         // One object can also change the routes of others.
@@ -52,10 +54,15 @@ impl Rejections {
             return true;
         }
         if new.values().sum::<usize>() > SMALL_NAMESPACE_MAX.bytes {
-            return self.reject_larger_half(new);
+            return self.reject_larger_half(new, &further);
+        }
+        let sizes = Vec::from_iter(sizes_by_owner(part, &document));
+        let gateways = self.gateways_of_large_namespaces(part, &document, &sizes);
+        if self.reject_new_gateways(&gateways) || self.restrict_grown_gateways(&gateways, false) {
+            return true;
         }
         let mut by_namespace = HashMap::<&str, Size>::new();
-        for (owner, size) in sizes_by_owner(part, &document) {
+        for (owner, size) in sizes {
             let sum = by_namespace.entry(&owner.id.name.namespace).or_default();
             *sum = *sum + size;
         }
@@ -67,7 +74,7 @@ impl Rejections {
         new.retain(|owner, _| {
             self.oversized_namespaces.contains(&owner.id.name.namespace) || is_of_large_namespace(owner)
         });
-        if self.reject_larger_half(new) {
+        if self.reject_larger_half(new, &further) {
             return true;
         }
         let (old, new) = (&active.document, &part.document);
@@ -82,13 +89,13 @@ impl Rejections {
             let (mut served, new): (BTreeMap<_, _>, _) =
                 changed.into_iter().partition(|(owner, _)| growth_of(owner).is_served());
             served.retain(|owner, _| is_of_large_namespace(owner));
-            return self.reject_larger_half(new)
+            return self.reject_larger_half(new, &further)
                 || self.postpone_certificates(part)
-                || self.reject_larger_half(served)
-                || is_lasting && self.reject_larger_half(resent);
+                || self.reject_larger_half(served, &further)
+                || is_lasting && self.reject_larger_half(resent, &further);
         }
         if patch_bytes > SMALL_NAMESPACE_MAX.bytes {
-            return self.reject_larger_half(changed);
+            return self.reject_larger_half(changed, &further);
         }
         let size = Size::of_document(&document);
         let limit = Size { bytes: size.bytes.saturating_sub(patch_bytes), ..Size::PART_MAX };

@@ -33,9 +33,10 @@ pub struct Part {
     pub(crate) server_name_claims: Vec<ServerNameClaim>,
     /// The names of each Gateway's listeners.
     pub(crate) gateway_listeners: BTreeMap<Arc<Owner>, Vec<String>>,
-    /// The host names of the listeners that the Gateways declare themselves, by the name of their gogate listener. A port that only
-    /// ListenerSets declare is missing.
-    pub(crate) gateway_hostnames: BTreeMap<String, BTreeMap<String, Nesting>>,
+    /// The Gateway or ListenerSet that declares each host name, by the name of the gogate listener.
+    pub(crate) gateway_hostnames: BTreeMap<String, BTreeMap<String, Arc<Owner>>>,
+    /// The 404 routes that `routes` lacks, because the route of an object has the same match.
+    pub(crate) shadowed_fallbacks: Vec<Arc<OwnedRoute>>,
 }
 
 impl Part {
@@ -73,14 +74,6 @@ pub(crate) struct OwnedRoute {
     pub owner: Option<Arc<Owner>>,
 }
 
-/// The position of a Gateway's listener among the other listeners of its port.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Nesting {
-    Outermost,
-    /// A wider listener would receive the requests of this listener if this listener did not exist.
-    Nested,
-}
-
 /// The object that has added the entry for one server name to a listener.
 #[derive(Clone, PartialEq)]
 pub(crate) struct ServerNameClaim {
@@ -93,6 +86,11 @@ impl OwnedRoute {
     /// Returns the route's host pattern, which is empty for a route without a host.
     pub(super) fn host(&self) -> &str {
         self.spec.r#match.as_ref().and_then(|conditions| conditions.host.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns whether this is one of the 404 routes that the listeners of Gateways and ListenerSets need.
+    pub(super) fn is_fallback(&self) -> bool {
+        self.owner.as_ref().is_none_or(|owner| owner.id.kind == Kind::ListenerSet)
     }
 
     pub(super) fn is_of_ingress(&self) -> bool {

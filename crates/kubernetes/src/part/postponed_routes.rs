@@ -1,6 +1,6 @@
 //! Removes from a translation the new routes for which the nodes lack the memory.
 //!
-//! The requests of a postponed route go on to the other routes of its host. A protected route therefore stays in the part while any of
+//! The requests of a postponed route go on to the other routes of its host and listeners. A protected route therefore stays in the part while any of
 //! those routes lacks one of its protections. That is decided again for each translation, because an open route may be added later.
 //! A route that responds itself, for example with a denial or a redirect, counts as protected from every route that forwards.
 
@@ -14,6 +14,7 @@ use gogate_config::spec::{DocumentSpec, PolicySpec, RouteSpec};
 use super::{
     names::{namespace_of_entry, short_hash},
     output::{OwnedRoute, Part},
+    rejections::match_same_requests,
     unused_entries::remove_routes,
 };
 use crate::resources::ObjectId;
@@ -36,8 +37,18 @@ enum Protection {
 
 type Protections = BTreeSet<Protection>;
 
-/// The namespaces and the protections of the routes that forward requests, by host pattern. A route without a host has the empty pattern.
-struct ForwardedHosts<'a>(HashMap<&'a str, HashSet<(&'a str, Protections)>>);
+/// The routes that can receive the requests of postponed routes. Each key is a listener with a host pattern, which is empty for a route
+/// without a host.
+struct ForwardedHosts<'a> {
+    /// The namespaces and the protections of the routes that forward requests.
+    routes: HashMap<(&'a str, &'a str), HashSet<(&'a str, Protections)>>,
+    /// The hosts whose 404 route keeps their requests from the routes of wider patterns.
+    isolated: HashSet<(&'a str, &'a str)>,
+}
+
+fn places_of(route: &OwnedRoute) -> impl Iterator<Item = (&str, &str)> {
+    route.spec.listeners.iter().map(|listener| (&**listener, route.host()))
+}
 
 /// Returns whether a route sends requests to a service, instead of responding itself.
 fn forwards(route: &RouteSpec) -> bool {
@@ -107,33 +118,59 @@ fn may_restrict_requests(policy: &PolicySpec) -> bool {
 }
 
 impl<'a> ForwardedHosts<'a> {
-    fn new(document: &DocumentSpec, routes: impl Iterator<Item = &'a OwnedRoute>) -> Self {
-        let mut hosts = Self(HashMap::new());
-        hosts.extend(document, routes);
+    fn new(part: &'a Part, routes: impl Iterator<Item = &'a OwnedRoute>) -> Self {
+        let fallbacks =
+            part.routes.iter().filter(|route| route.is_fallback()).chain(&part.shadowed_fallbacks);
+        let mut hosts =
+            Self { routes: HashMap::new(), isolated: fallbacks.flat_map(|route| places_of(route)).collect() };
+        hosts.extend(&part.document, routes);
         hosts
     }
 
     fn extend(&mut self, document: &DocumentSpec, routes: impl Iterator<Item = &'a OwnedRoute>) {
         for route in routes.filter(|route| forwards(&route.spec)) {
-            let entries =
-                namespaces_of(route).map(|namespace| (namespace, enforced_protections(document, route)));
-            self.0.entry(route.host()).or_default().extend(entries);
+            for place in places_of(route) {
+                let entries =
+                    namespaces_of(route).map(|namespace| (namespace, enforced_protections(document, route)));
+                self.routes.entry(place).or_default().extend(entries);
+            }
         }
     }
 
     /// Returns whether the requests of `route` may reach a service through the other routes without passing all protections of `route`.
+    /// The routes for the same host count, and those with a wider host pattern that share a namespace with `route`.
     fn exposes(&self, document: &DocumentSpec, route: &OwnedRoute) -> bool {
         let required = required_protections(document, route);
-        self.fallbacks_of(route).any(|protections| !required.is_subset(protections))
+        places_of(route).any(|(listener, host)| {
+            for pattern in [host.to_owned()].into_iter().chain(wider_hosts(host)) {
+                let is_related =
+                    |namespace: &str| pattern == host || namespaces_of(route).any(|own| own == namespace);
+                let mut others = self.routes.get(&(listener, &*pattern)).into_iter().flatten();
+                if others
+                    .any(|(namespace, protections)| is_related(namespace) && !required.is_subset(protections))
+                {
+                    return true;
+                }
+                if self.isolated.contains(&(listener, &*pattern)) {
+                    break;
+                }
+            }
+            false
+        })
     }
+}
 
-    /// Returns the protections of the routes for the same host, and of those with a wider host pattern that share a namespace with `route`.
-    fn fallbacks_of(&self, route: &OwnedRoute) -> impl Iterator<Item = &Protections> {
-        let host = route.host();
-        let of_wider = wider_hosts(host).filter_map(|pattern| self.0.get(&*pattern)).flatten();
-        let related = of_wider.filter(|(namespace, _)| namespaces_of(route).any(|own| own == *namespace));
-        self.0.get(host).into_iter().flatten().chain(related).map(|(_, protections)| protections)
+/// Adds the 404 routes whose matches the `removed` routes had, so that their requests do not reach the routes of a wider listener.
+fn restore_fallbacks(part: &mut Part, removed: &[Arc<OwnedRoute>]) {
+    let mut by_place = HashMap::<_, Vec<_>>::new();
+    for route in removed {
+        by_place.entry((&route.spec.listeners, route.host())).or_default().push(&route.spec);
     }
+    let is_uncovered = |fallback: &mut Arc<OwnedRoute>| {
+        let mut candidates = by_place.get(&(&fallback.spec.listeners, fallback.host())).into_iter().flatten();
+        candidates.any(|route| match_same_requests(route, &fallback.spec))
+    };
+    part.routes.extend(part.shadowed_fallbacks.extract_if(.., is_uncovered));
 }
 
 impl PostponedRoutes {
@@ -158,9 +195,10 @@ impl PostponedRoutes {
         }
         let exposed = self.exposed_routes(part);
         let is_removed = |route: &OwnedRoute| self.contains(route) && !exposed.contains(&route.spec.name);
-        let removed = part.routes.iter().filter(|route| is_removed(route));
-        let objects = removed.filter_map(|route| Some(route.owner.as_ref()?.id.clone())).collect();
+        let removed: Vec<_> = part.routes.iter().filter(|route| is_removed(route)).cloned().collect();
+        let objects = removed.iter().filter_map(|route| Some(route.owner.as_ref()?.id.clone())).collect();
         remove_routes(part, is_removed);
+        restore_fallbacks(part, &removed);
         objects
     }
 
@@ -183,8 +221,7 @@ impl PostponedRoutes {
         let (document, routes) = (&part.document, part.routes.iter().map(|route| &**route));
         let (mut protected, remaining): (Vec<_>, Vec<_>) = routes.partition(|route| self.contains(route));
         protected.retain(|route| is_protected(document, route));
-        let (mut forwarded, mut names) =
-            (ForwardedHosts::new(document, remaining.into_iter()), HashSet::new());
+        let (mut forwarded, mut names) = (ForwardedHosts::new(part, remaining.into_iter()), HashSet::new());
         loop {
             let exposed: Vec<_> =
                 protected.extract_if(.., |route| forwarded.exposes(document, route)).collect();

@@ -55,7 +55,7 @@ pub(crate) struct ServedEntries {
     /// The label and the size of each route, by the route's listeners and match.
     pub(super) matches: HashMap<String, (EntryId, usize)>,
     server_names: HashSet<String>,
-    hosts_by_listener: HashMap<String, HashMap<String, bool>>,
+    hosts_by_listener: HashMap<String, HashSet<String>>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
     expressions: HashSet<(String, String)>,
 }
@@ -99,11 +99,9 @@ impl ServedEntries {
         }
     }
 
-    /// Returns the host patterns of a listener's routes, each with whether one of its routes has policies or denies requests. The routes
-    /// that respond with 404 do not count.
-    pub(super) fn hosts_of_listener(&self, listener: &str) -> impl Iterator<Item = (&str, bool)> {
-        let hosts = self.hosts_by_listener.get(listener).into_iter().flatten();
-        hosts.map(|(host, has_policies)| (&**host, *has_policies))
+    /// Returns the host patterns of a listener's routes. The routes that respond with 404 do not count.
+    pub(super) fn hosts_of_listener(&self, listener: &str) -> impl Iterator<Item = &str> {
+        self.hosts_by_listener.get(listener).into_iter().flatten().map(String::as_str)
     }
 
     /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
@@ -220,14 +218,11 @@ fn listener_bytes(name: &str, listener: &Value) -> Vec<(EntryId, usize)> {
     sizes
 }
 
-fn hosts_by_listener(document: &Value) -> HashMap<String, HashMap<String, bool>> {
-    let mut by_listener = HashMap::<_, HashMap<_, bool>>::new();
+fn hosts_by_listener(document: &Value) -> HashMap<String, HashSet<String>> {
+    let mut by_listener = HashMap::<_, HashSet<_>>::new();
     for route in items(&document["routes"]).filter(|route| route["respond"]["status"] != 404) {
-        let has_policies = route["respond"]["status"] == 500
-            || items(&route["split"]).chain([route]).any(|target| !target["policies"].is_null());
         for listener in items(&route["listeners"]).filter_map(Value::as_str) {
-            let hosts = by_listener.entry(listener.to_owned()).or_default();
-            *hosts.entry(host_of(route).to_owned()).or_default() |= has_policies;
+            by_listener.entry(listener.to_owned()).or_default().insert(host_of(route).to_owned());
         }
     }
     by_listener

@@ -67,6 +67,7 @@ impl PartBuilder<'_> {
             endpoint_sources: _,
             gateway_listeners: _,
             gateway_hostnames: _,
+            shadowed_fallbacks: _,
             secrets,
             referenced,
             assumed_outages,

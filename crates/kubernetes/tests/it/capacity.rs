@@ -173,3 +173,25 @@ fn the_copied_endpoints_of_sticky_ingresses_or_of_many_services_leave_memory_for
         assert!(part.contains("shop-s2.test") && part.contains("saas-n0.test"));
     }
 }
+
+#[test]
+fn a_new_port_that_overfills_the_part_takes_no_served_route_offline() {
+    let servers = servers_with_two_teams();
+    servers.update(|state| {
+        let path = |number| json!({ "path": { "value": format!("/{}/{number}", "x".repeat(900)) } });
+        let rule = json!({ "matches": Vec::from_iter((0..50).map(path)), "backendRefs": [{ "name": "web", "port": 80 }] });
+        let spec = json!({ "parentRefs": [{ "name": "edge" }], "hostnames": customer_hosts(0, 80), "rules": [rule] });
+        add(state, "httproutes", "saas/web", json!({ "spec": spec }));
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.last().is_some_and(|part| serves(part, "saas/web")));
+    drop(controller);
+    servers.update(|state| {
+        let listeners =
+            state.objects.get_mut("gateways").unwrap()[0]["spec"]["listeners"].as_array_mut().unwrap();
+        listeners.push(json!({ "name": "other", "protocol": "HTTP", "port": 8080 }));
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.events.iter().any(|event| event.contains("not served yet")));
+    servers.update(|state| assert!(state.parts.iter().all(|part| serves(part, "saas/web"))));
+}

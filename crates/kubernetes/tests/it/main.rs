@@ -10,6 +10,7 @@ mod external_auth;
 mod gateways;
 mod harness;
 mod ingress;
+mod listener_changes;
 mod memory_budget;
 mod memory_of_gateways;
 mod memory_of_server_names;

@@ -654,10 +654,16 @@ fn a_restriction_is_served_if_another_namespace_forwards_its_host_to_the_same_se
         let spec =
             json!({ "parentRefs": [{ "name": "edge" }], "hostnames": ["*.sites.test"], "rules": [rule] });
         add(state, "httproutes", "shop/sites", json!({ "spec": spec }));
+        let listener = &mut state.objects.get_mut("gateways").unwrap()[1]["spec"]["listeners"][0];
+        listener["allowedRoutes"] = json!({ "namespaces": { "from": "All" } });
     });
     servers.update(|state| {
-        add(state, "ingresses", "saas/admin", manifest("Prefix admin.sites.test/ web", &[]));
-        protect(state, "admin");
+        let filter =
+            json!({ "type": "RequestHeaderModifier", "requestHeaderModifier": { "remove": ["x-user"] } });
+        let rule = json!({ "filters": [filter], "backendRefs": [{ "name": "web", "port": 80 }] });
+        let parent = json!({ "name": "edge", "namespace": "shop" });
+        let spec = json!({ "parentRefs": [parent], "hostnames": ["admin.sites.test"], "rules": [rule] });
+        add(state, "httproutes", "saas/admin", json!({ "spec": spec }));
     });
     let _controller = servers.start_controller();
     servers.wait_until(|state| serves(state, "admin.sites.test"));
@@ -778,6 +784,35 @@ fn only_the_larger_renewals_of_a_namespace_with_many_certificates_wait_when_the_
         state.reported_bytes_max = None;
     });
     servers.wait_until(|state| is_renewed(state, 0));
+}
+
+#[test]
+fn many_growing_password_files_are_not_stored_when_the_memory_is_full() {
+    let users = |count: usize| {
+        let lines = (0..count).map(|number| format!("user{number}:{{SHA}}GpHWL3ymc5liWkNopqtdSjuqYHM=\n"));
+        json!({ "auth": String::from_iter(lines) })
+    };
+    let servers = full_servers(|state| {
+        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
+        for name in (0..55).map(|number| format!("u{number}")) {
+            add(state, "secrets", &format!("saas/{name}"), json!({ "stringData": users(1) }));
+            add_ingress(state, &format!("saas/{name}"), 1, false);
+            ingress(state, &name)["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.ingress.kubernetes.io/auth-secret": name });
+        }
+    });
+    servers.update(|state| {
+        // The first Secret is the shop's certificate. The file of `u0` gains only one user.
+        for (index, secret) in state.objects.get_mut("secrets").unwrap().iter_mut().skip(1).enumerate() {
+            secret["stringData"] = users(if index == 0 { 2 } else { 1000 });
+        }
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, "u54", "memory is full"));
+    servers.update(|state| {
+        let is_forwarded =
+            |host| route_for(state, host, "/0").is_some_and(|route| route["service"].is_string());
+        assert_eq!(["saas-u0.shop.test", "saas-u54.shop.test"].map(is_forwarded), [true, false]);
+    });
 }
 
 #[test]

@@ -57,14 +57,6 @@ fn the_new_listeners_of_a_served_gateway_wait_for_memory_but_renamed_ones_do_not
         .wait_until(|state| part_contains(state, "second.g1.test") && part_contains(state, "third.g1.test"));
 }
 
-#[test]
-fn a_new_listener_below_a_wildcard_listener_is_served_when_the_memory_is_full() {
-    let servers = full_servers_with_gateways(1);
-    servers.update(|state| set_listeners(state, 0, ["*", "admin"]));
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| part_contains(state, "admin.g0.test") && part_contains(state, "*.g0.test"));
-}
-
 /// Starts a controller, and waits until it has applied a change.
 fn apply_change(servers: &MockServers, change: impl FnOnce(&mut MockState)) {
     let versions = servers.update(|state| {
@@ -78,7 +70,7 @@ fn apply_change(servers: &MockServers, change: impl FnOnce(&mut MockState)) {
 }
 
 #[test]
-fn listeners_below_wildcards_exceed_the_budget_only_by_the_overdraft_of_their_namespace() {
+fn the_new_listeners_below_a_wildcard_wait_for_memory_while_the_others_stay_served() {
     const GATEWAYS: usize = 40;
     let labels = |customers| {
         ["*".to_owned()].into_iter().chain((0..customers).map(|index| format!("customer{index}")))
@@ -91,13 +83,12 @@ fn listeners_below_wildcards_exceed_the_budget_only_by_the_overdraft_of_their_na
     servers.update(|state| {
         let part = state.parts.last().unwrap().to_string();
         let count = |label: &str| part.matches(&format!("\"{label}")).count();
-        assert_eq!([count("*.g"), count("customer0.g")], [GATEWAYS; 2]);
-        assert!((2 * GATEWAYS..GATEWAYS * 48).contains(&count("customer")), "{}", count("customer"));
+        assert_eq!([count("*.g"), count("customer0.g"), count("customer")], [GATEWAYS; 3]);
         assert!(serves(state, "shop-web.shop.test"));
     });
 }
 
-/// The number of Gateways in [`full_servers_with_http_gateways`].
+/// The number of Gateways that [`add_http_gateways`] adds.
 const HTTP_GATEWAYS: usize = 8;
 
 /// Returns an HTTP listener for a host below the domain of a Gateway. The domain is long, so that a few Gateways exceed the overdraft.
@@ -114,25 +105,22 @@ fn customer_labels() -> Vec<String> {
     (0..60).map(|index| format!("customer{index}")).collect()
 }
 
-/// Returns full servers on which each Gateway of `saas` has a listener for each of the `labels`, and a route of the shop with `filters`.
+/// Adds Gateways of `saas`. Each has a listener for each of the `labels`, and a route of the shop.
 /// That route has the hosts of all customers, and the host `www`.
-fn full_servers_with_http_gateways(labels: &[String], filters: &Value) -> MockServers {
-    full_servers(|state| {
-        state.compiled_bytes_max = Some(2 << 20);
-        for number in 0..HTTP_GATEWAYS {
-            let listeners = Vec::from_iter(labels.iter().map(|label| http_listener(number, label)));
-            let sets = json!({ "namespaces": { "from": "All" } });
-            let spec =
-                json!({ "gatewayClassName": "gogate", "listeners": listeners, "allowedListeners": sets });
-            add(state, "gateways", &format!("saas/g{number}"), json!({ "spec": spec }));
-            let spec = json!({
-                "parentRefs": [{ "name": format!("g{number}"), "namespace": "saas" }],
-                "hostnames": Vec::from_iter(customer_labels().iter().chain([&"www".to_owned()]).map(|label| http_host(number, label))),
-                "rules": [{ "matches": [{ "path": { "value": "/app" } }], "filters": filters, "backendRefs": [{ "name": "web", "port": 80 }] }],
-            });
-            add(state, "httproutes", &format!("shop/r{number}"), json!({ "spec": spec }));
-        }
-    })
+fn add_http_gateways(state: &mut MockState, labels: &[String]) {
+    state.compiled_bytes_max = Some(2 << 20);
+    for number in 0..HTTP_GATEWAYS {
+        let listeners = Vec::from_iter(labels.iter().map(|label| http_listener(number, label)));
+        let sets = json!({ "namespaces": { "from": "All" } });
+        let spec = json!({ "gatewayClassName": "gogate", "listeners": listeners, "allowedListeners": sets });
+        add(state, "gateways", &format!("saas/g{number}"), json!({ "spec": spec }));
+        let spec = json!({
+            "parentRefs": [{ "name": format!("g{number}"), "namespace": "saas" }],
+            "hostnames": Vec::from_iter(customer_labels().iter().chain([&"www".to_owned()]).map(|label| http_host(number, label))),
+            "rules": [{ "matches": [{ "path": { "value": "/app" } }], "backendRefs": [{ "name": "web", "port": 80 }] }],
+        });
+        add(state, "httproutes", &format!("shop/r{number}"), json!({ "spec": spec }));
+    }
 }
 
 fn add_http_listeners(state: &mut MockState, labels: &[String]) {
@@ -153,45 +141,93 @@ fn count_forwarded_and_isolated_hosts(state: &mut MockState) -> (usize, usize) {
 }
 
 #[test]
-fn a_new_wildcard_listener_beyond_the_overdraft_takes_no_served_host_offline() {
-    let servers = full_servers_with_http_gateways(&customer_labels(), &json!([]));
+fn a_new_wildcard_listener_that_does_not_fit_takes_no_served_host_offline() {
+    let servers = full_servers(|state| add_http_gateways(state, &customer_labels()));
     apply_change(&servers, |state| add_http_listeners(state, &["*".to_owned()]));
-    let (forwarded, isolated) = servers.update(count_forwarded_and_isolated_hosts);
-    assert_eq!(forwarded, 60 * HTTP_GATEWAYS);
-    assert!((60..forwarded).contains(&isolated), "{isolated}");
+    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (60 * HTTP_GATEWAYS, 0));
+}
+
+fn add_wildcard_sets(state: &mut MockState) {
+    for number in 0..HTTP_GATEWAYS {
+        let parent = json!({ "name": format!("g{number}"), "namespace": "saas" });
+        let spec = json!({ "parentRef": parent, "listeners": [http_listener(number, "*")] });
+        add(state, "listenersets", &format!("blog/set{number}"), json!({ "spec": spec }));
+    }
 }
 
 #[test]
 fn the_wildcard_listener_of_a_listener_set_does_not_count_against_its_gateway() {
-    let servers = full_servers_with_http_gateways(&customer_labels(), &json!([]));
-    apply_change(&servers, |state| {
-        for number in 0..HTTP_GATEWAYS {
-            let parent = json!({ "name": format!("g{number}"), "namespace": "saas" });
-            let spec = json!({ "parentRef": parent, "listeners": [http_listener(number, "*")] });
-            add(state, "listenersets", &format!("blog/set{number}"), json!({ "spec": spec }));
-        }
-    });
-    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (60 * HTTP_GATEWAYS, 60 * HTTP_GATEWAYS));
+    let servers = full_servers(|state| add_http_gateways(state, &customer_labels()));
+    apply_change(&servers, add_wildcard_sets);
+    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (60 * HTTP_GATEWAYS, 0));
 }
 
 #[test]
 fn the_hosts_of_a_postponed_listener_stay_with_the_wildcard_listener() {
-    let servers = full_servers_with_http_gateways(&["*".to_owned()], &json!([]));
+    let servers = full_servers(|state| add_http_gateways(state, &["*".to_owned()]));
     apply_change(&servers, |state| add_http_listeners(state, &customer_labels()));
     let (forwarded, isolated) = servers.update(count_forwarded_and_isolated_hosts);
     assert_eq!(forwarded, 60 * HTTP_GATEWAYS);
     assert!((1..forwarded).contains(&isolated), "{isolated}");
 }
 
+/// Moves the listeners and the route of each Gateway to a ListenerSet of `saas`. The Gateway retains one listener for another host.
+fn move_listeners_to_sets(state: &mut MockState) {
+    for number in 0..HTTP_GATEWAYS {
+        let own = json!([{ "name": "own", "protocol": "HTTP", "port": 80, "hostname": "own.test" }]);
+        let listeners = std::mem::replace(&mut gateway(state, number)["spec"]["listeners"], own);
+        let spec = json!({ "parentRef": { "name": format!("g{number}") }, "listeners": listeners });
+        add(state, "listenersets", &format!("saas/g{number}"), json!({ "spec": spec }));
+        state.objects.get_mut("httproutes").unwrap()[number]["spec"]["parentRefs"][0]["kind"] =
+            json!("ListenerSet");
+    }
+}
+
 #[test]
-fn a_wildcard_listener_never_receives_a_host_with_policies_whose_own_listener_does_not_fit() {
-    let filters =
-        json!([{ "type": "RequestHeaderModifier", "requestHeaderModifier": { "remove": ["x-user"] } }]);
-    let servers = full_servers_with_http_gateways(&["*".to_owned()], &filters);
-    apply_change(&servers, |state| add_http_listeners(state, &customer_labels()));
-    let (forwarded, isolated) = servers.update(count_forwarded_and_isolated_hosts);
-    assert_eq!(isolated, 60 * HTTP_GATEWAYS);
-    assert!((1..isolated).contains(&forwarded), "{forwarded}");
+fn a_wildcard_listener_of_another_team_takes_no_served_listener_set_offline() {
+    let servers = full_servers(|state| {
+        add_http_gateways(state, &customer_labels());
+        move_listeners_to_sets(state);
+    });
+    apply_change(&servers, add_wildcard_sets);
+    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (60 * HTTP_GATEWAYS, 0));
+}
+
+#[test]
+fn a_served_listener_set_loses_only_its_new_listeners() {
+    let servers = full_servers(|state| {
+        add_http_gateways(state, &["*".to_owned(), "customer0".to_owned()]);
+        move_listeners_to_sets(state);
+    });
+    apply_change(&servers, |state| {
+        for (number, set) in state.objects.get_mut("listenersets").unwrap().iter_mut().enumerate() {
+            let new = (0..60).map(|index| http_listener(number, &format!("new{index}")));
+            set["spec"]["listeners"].as_array_mut().unwrap().extend(new);
+        }
+    });
+    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (60 * HTTP_GATEWAYS, HTTP_GATEWAYS));
+    servers.update(|state| assert!(!part_contains(state, "new0.")));
+}
+
+#[test]
+fn a_new_port_of_a_gateway_takes_no_route_of_another_team_offline() {
+    let servers = full_servers(|state| {
+        add_http_gateways(state, &["*".to_owned()]);
+        for route in state.objects.get_mut("httproutes").unwrap() {
+            let mut protected = route["spec"]["rules"][0].clone();
+            protected["matches"][0]["path"]["value"] = json!("/app/api");
+            protected["filters"] = json!([{ "type": "RequestHeaderModifier", "requestHeaderModifier": { "remove": ["x-user"] } }]);
+            route["spec"]["rules"].as_array_mut().unwrap().push(protected);
+        }
+    });
+    apply_change(&servers, |state| {
+        for number in 0..HTTP_GATEWAYS {
+            let mut listener = http_listener(number, "*");
+            (listener["name"], listener["port"]) = (json!("other"), json!(8080));
+            gateway(state, number)["spec"]["listeners"].as_array_mut().unwrap().push(listener);
+        }
+    });
+    assert_eq!(servers.update(count_forwarded_and_isolated_hosts), (2 * 60 * HTTP_GATEWAYS, 0));
 }
 
 #[test]
@@ -238,4 +274,30 @@ fn a_route_is_not_programmed_until_its_new_host_is_served() {
         state.reported_bytes_max = None;
     });
     servers.wait_until(|state| has_reason(state, "Programmed") && serves(state, "new.test"));
+}
+
+#[test]
+fn a_listener_is_not_programmed_while_a_wider_listener_receives_the_requests_of_its_postponed_route() {
+    let servers = full_servers(|state| {
+        add_http_gateways(state, &["*".to_owned()]);
+        let rule = json!({ "backendRefs": [{ "name": "web", "port": 80 }] });
+        let spec =
+            json!({ "parentRefs": [{ "name": "g0" }], "hostnames": [http_host(0, "old")], "rules": [rule] });
+        add(state, "httproutes", "saas/api", json!({ "spec": spec }));
+    });
+    servers.update(|state| {
+        // This route matches all requests of the new listener, which therefore needs no 404 route unless the route is postponed.
+        let route = state.objects.get_mut("httproutes").unwrap().last_mut().unwrap();
+        route["spec"]["hostnames"] = json!([http_host(0, "old"), http_host(0, "new")]);
+        gateway(state, 0)["spec"]["listeners"].as_array_mut().unwrap().push(http_listener(0, "new"));
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| {
+        state.statuses.get("g0").is_some_and(|status| status["listeners"][1].is_object())
+    });
+    servers.update(|state| {
+        let listener = state.statuses["g0"]["listeners"][1].to_string();
+        assert!(listener.contains("the listener is not served yet"), "{listener}");
+        assert!(serves(state, &http_host(0, "old")) && !serves(state, &http_host(0, "new")));
+    });
 }

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::{
+    capacity::add,
     ingress::fixture::manifest,
     mock_servers::{MockServers, MockState},
 };
@@ -165,6 +166,41 @@ fn a_restart_keeps_the_last_valid_certificate_of_an_invalid_secret() {
             assert_eq!((&state.parts[0], state.secrets.len()), (state.parts.last().unwrap(), 1));
         });
     }
+}
+
+#[test]
+fn a_restart_with_an_invalid_default_certificate_changes_no_redirect() {
+    let servers = servers_with_sites(1);
+    servers.update(|state| {
+        let rules = &mut state.objects.get_mut("ingresses").unwrap()[0]["spec"]["rules"];
+        *rules = ["*.shop.test", "*.blog.test"]
+            .map(|host| json!({ "host": host, "http": rules[0]["http"] }))
+            .into();
+        // The default certificate covers only the first of these hosts.
+        add(state, "ingresses", "blog/covered", manifest("Prefix www.shop.test/ web", &[]));
+        add(state, "ingresses", "blog/uncovered", manifest("Prefix www.blog.test/ web", &[]));
+        add(state, "services", "blog/web", json!({ "spec": { "ports": [{ "port": 80 }] } }));
+    });
+    let arguments = ["--default-certificate", "shop/n0"];
+    let controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap()[0]["stringData"]["tls.key"] = json!("typo");
+    });
+    let _controller = servers.start_controller_with(&arguments);
+    servers.wait_until(|state| has_event(state, 0, "the previous certificate is served"));
+    servers.update(|state| {
+        for part in &state.parts {
+            let redirects = |host: &str| {
+                let route =
+                    part["routes"].as_array().unwrap().iter().find(|route| route["match"]["host"] == host);
+                let mut policies = route.unwrap()["policies"].as_array().into_iter().flatten();
+                policies.any(|name| part["policies"][name.as_str().unwrap()]["https_only"] == true)
+            };
+            assert_eq!(["www.shop.test", "www.blog.test"].map(redirects), [true, false]);
+        }
+    });
 }
 
 #[test]
