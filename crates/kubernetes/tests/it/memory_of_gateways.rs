@@ -301,3 +301,25 @@ fn a_listener_is_not_programmed_while_a_wider_listener_receives_the_requests_of_
         assert!(serves(state, &http_host(0, "old")) && !serves(state, &http_host(0, "new")));
     });
 }
+
+#[test]
+fn a_protected_host_is_denied_while_its_listener_waits_for_memory() {
+    let servers = full_servers(|state| add_http_gateways(state, &["*".to_owned()]));
+    apply_change(&servers, |state| {
+        gateway(state, 0)["spec"]["listeners"].as_array_mut().unwrap().push(http_listener(0, "admin"));
+        let parent = json!({ "name": "g0", "namespace": "saas", "sectionName": "admin" });
+        let spec =
+            json!({ "parentRefs": [parent], "rules": [{ "backendRefs": [{ "name": "web", "port": 80 }] }] });
+        let metadata = json!({ "annotations": { "gogate.dev/policies": "login" } });
+        add(state, "httproutes", "shop/admin", json!({ "metadata": metadata, "spec": spec }));
+        let open = &mut state.objects.get_mut("httproutes").unwrap()[0]["spec"]["hostnames"];
+        *open = json!([http_host(0, "*")]);
+    });
+    servers.update(|state| {
+        let routes = state.parts.last().unwrap()["routes"].as_array().unwrap();
+        let of_host =
+            Vec::from_iter(routes.iter().filter(|route| route["match"]["host"] == http_host(0, "admin")));
+        let [denial] = of_host[..] else { panic!("{of_host:?}") };
+        assert!(denial["respond"]["status"] == 500 && denial["match"]["path_regex"] == "/.*", "{denial}");
+    });
+}
