@@ -34,7 +34,7 @@ pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owne
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use self::{
-    attachment::{Attachment, DeniedHostname},
+    attachment::Attachment,
     backend_tls::BackendTlsPolicies,
     backends::BackendResolver,
     http::{Adjustments, Neighbours},
@@ -45,7 +45,7 @@ use self::{
     shared_hosts::SharedHosts,
 };
 use crate::{
-    part::{PartBuilder, limits::RouteQuota},
+    part::{PartBuilder, Tier, limits::RouteQuota},
     resources::{
         Kind,
         object::{Object, oldest_first},
@@ -78,15 +78,16 @@ pub(crate) fn translate<'a>(
             || builder.rejections.retained_priorities.contains(&port.listener_name);
     }
 
+    let named_hosts = named_hosts(&routes, &attachments, &gateways, builder.rejections.active.lacks_format_9);
     let mut shared_hosts = SharedHosts::default();
     if !builder.settings.merge_namespaces {
         for (route, attachments) in routes.iter().zip(&attachments).filter(|(route, _)| is_http(route)) {
             for own in attachments {
-                record_hosts(&mut shared_hosts, route, own, &gateways[own.gateway]);
+                record_hosts(&mut shared_hosts, &named_hosts, route, own, &gateways[own.gateway]);
             }
         }
     }
-    let neighbours = Neighbours { shared_hosts, named_hosts: named_hosts(&routes, &attachments, &gateways) };
+    let neighbours = Neighbours { shared_hosts, named_hosts };
     let (shared_inputs, named_inputs) = (neighbours.shared_hosts.inputs(), neighbours.named_hosts.inputs());
     let gateway_inputs: Vec<_> = gateways.iter().map(GatewayInputs::of).collect();
 
@@ -130,7 +131,7 @@ pub(crate) fn translate<'a>(
         adjustments.iter().flat_map(|(route, own)| own.expressions.iter().map(|item| (*route, item)));
     overrides::apply(builder, feedback, &Vec::from_iter(expressions));
     let denials = adjustments.iter().flat_map(|(route, own)| own.denials.iter().map(|item| (*route, item)));
-    denials::apply(builder, &Vec::from_iter(denials));
+    denials::apply(builder, feedback, &Vec::from_iter(denials));
     tls_policies.report(feedback);
     builder.clear_owner();
     for gateway in gateways {
@@ -145,6 +146,7 @@ fn is_http(route: &Object<Route>) -> bool {
 /// Records the hosts of an attached route on the ports that have regular expressions.
 fn record_hosts<'a>(
     shared_hosts: &mut SharedHosts<'a>,
+    named_hosts: &NamedHosts<'a>,
     route: &'a Object<Route>,
     attachment: &Attachment<'a>,
     gateway: &GatewayInstance<'a>,
@@ -155,25 +157,28 @@ fn record_hosts<'a>(
             continue;
         };
         for host in port.route_hosts(&listener.spec.hostname, &route.spec.hostnames) {
-            shared_hosts.add(port.node_port, host, route);
+            shared_hosts.add(port.node_port, host, named_hosts.tier_of(route, port.node_port, host), route);
         }
     }
 }
 
+/// HTTP routes are left out before storage format 9, because their tiers need `path_rank`.
 fn named_hosts<'a>(
     routes: &[&'a Object<Route>],
     attachments: &[Vec<Attachment<'a>>],
     gateways: &[GatewayInstance<'a>],
+    lacks_format_9: bool,
 ) -> NamedHosts<'a> {
     let (mut named_hosts, mut listeners) = (NamedHosts::default(), Vec::new());
-    for (route, attachments) in routes.iter().zip(attachments) {
+    for (route, attachments) in
+        routes.iter().zip(attachments).filter(|(route, _)| !(lacks_format_9 && is_http(route)))
+    {
         listeners.clear();
         for attachment in attachments {
             let gateway = &gateways[attachment.gateway];
             let attached = attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]);
-            let working = attached.filter(|listener| listener.failure().is_none());
             listeners
-                .extend(working.filter_map(|own| Some((gateway.ports.get(&own.port())?.node_port, own))));
+                .extend(attached.filter_map(|own| Some((gateway.ports.get(&own.port())?.node_port, own))));
         }
         named_hosts.add(route, &listeners);
     }
@@ -207,12 +212,16 @@ fn translate_for_parent<'a>(
             streams::add_destinations(&mut resolver, listener, port, &neighbours.named_hosts);
         }
     }
-    for &DeniedHostname { receiver, hostname } in
-        attachment.denied_hostnames.iter().filter(|_| is_http(route))
-    {
-        let receiver = &listeners[receiver];
+    for denied in attachment.denied_hostnames.iter().filter(|_| is_http(route)) {
+        let receiver = &listeners[denied.receiver];
         if let Some(port) = ports.get(&receiver.port()).filter(|_| receiver.failure().is_none()) {
-            http::deny_protected_rules(route, hostname, port, adjustments);
+            // The tier that the route would have is unknown. There are no tiers before storage format 9.
+            let tier = if resolver.builder.rejections.active.lacks_format_9 {
+                Tier::default()
+            } else {
+                Tier::HIGHEST
+            };
+            http::deny_protected_rules(route, denied, port, tier, adjustments);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

@@ -9,6 +9,7 @@ use crate::{
     part::{
         FULL_CAPACITY, Part, PartBuilder, Rejections, TranslationCache,
         limits::{RouteQuota, SECRETS_MAX},
+        remove_hidden_routes,
     },
     resources::Snapshot,
     settings::Settings,
@@ -81,6 +82,7 @@ impl Translator<'_> {
             let message = format!("the new hosts and paths are not served yet, because {FULL_CAPACITY}");
             feedback.report_postponed(object, message);
         }
+        remove_hidden_routes(&mut part);
         Translation { part, feedback }
     }
 

@@ -45,6 +45,7 @@ pub(super) struct DeniedHostname<'a> {
     /// The index of a listener that may receive the route's requests.
     pub receiver: usize,
     pub hostname: &'a str,
+    pub is_absent: bool,
 }
 
 impl Attachment<'_> {
@@ -110,6 +111,7 @@ impl<'a> ParentIndex<'a> {
             denied.extend(unserved.into_iter().map(|receiver| DeniedHostname {
                 receiver,
                 hostname: &gateway.listeners[receiver].spec.hostname,
+                is_absent: false,
             }));
             for own in &denied {
                 let port = gateway.listeners[own.receiver].port();
@@ -169,7 +171,7 @@ fn exposed_hostnames<'a>(
     let owner = parent.target(Kind::Gateway, route.namespace());
     let is_selected = |(id, spec): &&(&ObjectId, &Listener)| {
         owner.as_ref() == Some(*id)
-            && selects(parent, spec)
+            && parent.selects(spec)
             && !intersect(&spec.hostname, &route.spec.hostnames).is_empty()
     };
     let expose = |&(_, absent): &(&ObjectId, &'a Listener)| {
@@ -186,15 +188,13 @@ fn exposed_hostnames<'a>(
             listener.owner,
             route.namespace(),
         );
-        (is_admitted && !is_served(receiver))
-            .then_some(DeniedHostname { receiver, hostname: &absent.hostname })
+        (is_admitted && !is_served(receiver)).then_some(DeniedHostname {
+            receiver,
+            hostname: &absent.hostname,
+            is_absent: true,
+        })
     };
     gateway.absent_listeners.iter().filter(is_selected).filter_map(expose).collect()
-}
-
-fn selects(parent: &Reference, listener: &Listener) -> bool {
-    parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
-        && parent.port.is_none_or(|port| port == listener.port)
 }
 
 fn select_listeners(
@@ -221,7 +221,7 @@ fn select_listeners(
         }
     };
     require("NoMatchingParent", "matches `sectionName` and `port`", &|listener| {
-        selects(parent, listener.spec)
+        parent.selects(listener.spec)
     })?;
     require(
         "NotAllowedByListeners",

@@ -1,10 +1,10 @@
 //! Keeps the requests of a protected rule that cannot be served from reaching a rule with less protection.
 //!
-//! Only the rules of the same namespace can lead to the same Service. If no other namespace has routes for the host, one route that
-//! responds with 500 precedes these rules. Otherwise each of these rules is divided instead, into the requests that it still serves and
-//! the rest, which receive 500. That takes no request from another namespace, and depends on none of its routes.
+//! Only the rules of the same namespace, and those that forward to its Services, can bypass the protection. If no other namespace has
+//! routes for the host, one route that responds with 500 precedes these rules. Otherwise each of these rules is divided instead, into the
+//! requests that it still serves and the rest, which receive 500. That takes no request from the Services of another namespace.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use gogate_config::{
     path_regex,
@@ -18,11 +18,13 @@ use super::{
 };
 use crate::{
     part::{
-        PartBuilder, RouteOutcome,
+        PartBuilder, RouteOutcome, Tier,
         names::derived_name,
+        namespaces_of,
         values::{fixed_response, literal_start},
     },
-    resources::{object::Object, routes::Route},
+    resources::{ObjectId, object::Object, routes::Route},
+    status::{Feedback, Warning},
 };
 
 /// The requests that a protected match might have received at one listener and host.
@@ -35,6 +37,8 @@ pub(super) struct Denial {
     beginnings: Vec<String>,
     /// Whether every request whose path has one of the `beginnings` is denied.
     is_unconditional: bool,
+    /// Whether the host belongs to a listener that is not served. No route of a wider listener would receive its requests otherwise.
+    pub is_of_absent_listener: bool,
 }
 
 /// Returns a route that responds with 500 to the requests of `route`.
@@ -53,7 +57,7 @@ fn host_of(route: &RouteSpec) -> &str {
 }
 
 /// Returns the text with which every path of a match begins.
-pub(super) fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
+fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
     let literal = path.clone().or_else(|| path_prefix.clone());
     literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
 }
@@ -67,7 +71,7 @@ impl Denial {
         let is_unconditional =
             texts.is_some() && methods.is_empty() && headers.is_empty() && query.is_empty();
         let beginnings = texts.unwrap_or_else(|| vec![beginning_of(&conditions)]);
-        Self { response, rank, beginnings, is_unconditional }
+        Self { response, rank, beginnings, is_unconditional, is_of_absent_listener: false }
     }
 
     /// Returns whether a route for the same or a wider host may receive some of the denied requests. `beginning` is that of the route.
@@ -79,7 +83,8 @@ impl Denial {
                 own.path.is_some() || own.path_prefix.as_ref().is_some_and(|own| own.len() > length)
             }
         });
-        !(precedes_rule && host_of(route) == host_of(&self.response))
+        let [tier, denied_tier] = [route, &self.response].map(|own| own.r#match.as_ref().map(Tier::of));
+        !(precedes_rule && tier >= denied_tier && host_of(route) == host_of(&self.response))
             && self.beginnings.iter().any(|own| own.starts_with(beginning) || beginning.starts_with(own))
     }
 
@@ -96,7 +101,11 @@ impl Denial {
 }
 
 /// Applies the denials, after the routes of all objects have been added.
-pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[(&Object<Route>, &Denial)]) {
+pub(super) fn apply(
+    builder: &mut PartBuilder<'_>,
+    feedback: &mut Feedback,
+    denials: &[(&Object<Route>, &Denial)],
+) {
     if denials.is_empty() {
         return;
     }
@@ -112,12 +121,19 @@ pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[(&Object<Route>, &
             .insert(namespace);
     }
 
+    let mut absent_counts = HashMap::<_, usize>::new();
+    for (owner, denial) in denials.iter().filter(|(_, denial)| denial.is_of_absent_listener) {
+        *absent_counts.entry((owner.namespace(), &denial.response.listeners)).or_default() += 1;
+    }
     let mut by_place = HashMap::<_, Vec<_>>::new();
     for &(owner, denial @ Denial { response, .. }) in denials {
         let places = || covering_names(host_of(response)).map(|host| (&response.listeners, host));
         let mut neighbours = places().filter_map(|place| namespaces.get(&place)).flatten();
         builder.set_owner(owner);
-        if neighbours.any(|namespace| *namespace != owner.namespace())
+        // A wildcard route cannot exclude that many denials, and would respond with 500 on all of its hosts.
+        let is_one_of_many = denial.is_of_absent_listener
+            && absent_counts[&(owner.namespace(), &response.listeners)] > EXCLUSIONS_MAX;
+        if !is_one_of_many && neighbours.any(|namespace| *namespace != owner.namespace())
             || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added))
         {
             let namespace = (!is_merged).then(|| owner.namespace());
@@ -125,22 +141,36 @@ pub(super) fn apply(builder: &mut PartBuilder<'_>, denials: &[(&Object<Route>, &
         }
     }
 
+    let mut fully_denied = BTreeSet::new();
     for (index, route) in routes.iter().enumerate().filter(|(_, own)| own.spec.respond.is_none()) {
         let place = (&route.spec.listeners, host_of(&route.spec).trim_start_matches('*'));
-        let Some(candidates) = by_place.get(&(route.namespace().filter(|_| !is_merged), place)) else {
-            continue;
-        };
+        let related =
+            BTreeSet::from_iter(namespaces_of(route).map(|namespace| (!is_merged).then_some(namespace)));
+        let candidates =
+            related.into_iter().filter_map(|namespace| by_place.get(&(namespace, place))).flatten();
         let mut conditions = route.spec.r#match.clone().unwrap_or_default();
         let beginning = beginning_of(&conditions);
-        let reaching = candidates.iter().filter(|denial| denial.reaches(&route.spec, &beginning));
+        let reaching = candidates.filter(|denial| denial.reaches(&route.spec, &beginning));
         let reaching: Vec<_> = reaching.take(EXCLUSIONS_MAX + 1).collect();
         if reaching.is_empty() {
             continue;
         }
         conditions.not.extend(reaching.iter().filter_map(|denial| denial.exclusion()));
+        if let Some(owner) = route.owner.as_ref().filter(|_| conditions.not.len() > EXCLUSIONS_MAX) {
+            fully_denied.insert(&owner.id);
+        }
         let has_remainder = conditions.not.len() <= EXCLUSIONS_MAX
             && !reaching.iter().any(|denial| denial.covers(&route.spec, &beginning));
         let remainder = has_remainder.then(|| RouteSpec { r#match: Some(conditions), ..route.spec.clone() });
         builder.replace_route(index, denying(&route.spec), Vec::from_iter(remainder));
     }
+    feedback.warnings.extend(fully_denied.into_iter().cloned().map(excess_warning));
+}
+
+fn excess_warning(object: ObjectId) -> Warning {
+    let message = format!(
+        "a rule responds with 500, because it would receive the requests of more than {EXCLUSIONS_MAX} rules with policies that are not \
+         served; correct the routes that have those rules"
+    );
+    Warning { object, reason: "Denied", message }
 }

@@ -3,6 +3,7 @@
 use gogate_config::spec::{MatchSpec, RouteSpec};
 
 use super::{
+    attachment::DeniedHostname,
     backends::BackendResolver,
     denials::Denial,
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
@@ -18,6 +19,7 @@ use super::{
 };
 use crate::{
     part::{
+        Tier,
         names::{derived_name, entry_name},
         values::fixed_response,
     },
@@ -49,9 +51,6 @@ pub(super) fn add_routes<'a>(
 ) {
     let route = resolver.route;
     let hosts = port.route_hosts(&listener.spec.hostname, &route.spec.hostnames);
-    let hosts = Vec::from_iter(
-        hosts.into_iter().map(|host| (host, named_hosts.precedents_of(route, port.node_port, host))),
-    );
     let match_all = [Match::default()];
     for (rule_index, rule) in route.spec.rules.iter().enumerate() {
         // An invalid rule keeps its matches, because its requests must not reach a rule with less protection.
@@ -73,25 +72,18 @@ pub(super) fn add_routes<'a>(
                     continue;
                 }
             };
-            for (host, precedents) in &hosts {
-                let is_refused = |other: &MatchSpec| resolver.builder.has_invalid_match(host, other);
-                let remainder =
-                    match precedents.as_ref().map(|own| own.remainder((&conditions, rank), is_refused)) {
-                        None => None,
-                        Some(Ok(Some(remainder))) => Some(remainder),
-                        Some(Ok(None)) => continue,
-                        Some(Err(problem)) => {
-                            resolver.report.reject_rule(rule_index, problem);
-                            continue;
-                        }
-                    };
-                let conditions = remainder.as_ref().unwrap_or(&conditions);
+            for host in &hosts {
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
                 let action = RouteSpec { name: Some(name), ..action.clone() };
-                let placement =
-                    Placement { port, host, shared_hosts, is_protected: has_shared_policies(route, rule) };
-                let Err(problem) = placement.serve(resolver, action, (conditions, rank), adjustments) else {
+                let placement = Placement {
+                    port,
+                    host,
+                    tier: named_hosts.tier_of(route, port.node_port, host),
+                    shared_hosts,
+                    is_protected: has_shared_policies(route, rule),
+                };
+                let Err(problem) = placement.serve(resolver, action, (&conditions, rank), adjustments) else {
                     continue;
                 };
                 resolver.report.reject_rule(rule_index, problem);
@@ -100,19 +92,22 @@ pub(super) fn add_routes<'a>(
     }
 }
 
-/// Denies the paths of the protected rules of a route that cannot be served through the listener for `hostname`.
+/// Denies the paths of the protected rules of a route that cannot be served through the `denied` listener.
 pub(super) fn deny_protected_rules<'a>(
     route: &'a Object<Route>,
-    hostname: &'a str,
+    denied: &DeniedHostname<'a>,
     port: &Port<'a>,
+    tier: Tier,
     adjustments: &mut Adjustments,
 ) {
     let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
     let Some(conditions) = covering_match(protected) else { return };
     let label = format!("{}/unserved", route.id.name);
-    for host in port.route_hosts(hostname, &route.spec.hostnames) {
+    for host in port.route_hosts(denied.hostname, &route.spec.hostnames) {
         let name = entry_name(&label, &(&route.id, &port.listener_name, host));
-        adjustments.denials.push(denial(port, host, name, conditions.clone(), PathRank::Exact));
+        let mut denial = denial(port, host, name, conditions.clone(), (tier, PathRank::Exact));
+        denial.is_of_absent_listener = denied.is_absent;
+        adjustments.denials.push(denial);
     }
 }
 
@@ -127,6 +122,7 @@ fn mark_optional_kinds(resolver: &mut BackendResolver<'_, '_>, listener: &Resolv
 struct Placement<'s, 'a> {
     port: &'s Port<'a>,
     host: &'a str,
+    tier: Tier,
     shared_hosts: &'s SharedHosts<'a>,
     is_protected: bool,
 }
@@ -139,10 +135,12 @@ impl<'a> Placement<'_, 'a> {
         (conditions, rank): (&MatchSpec, PathRank),
         adjustments: &mut Adjustments,
     ) -> Result<(), String> {
-        let Self { port, host, is_protected, .. } = *self;
-        let shared = self.shared_hosts.get(port.node_port, host).filter(|_| matches!(rank, PathRank::Regex));
+        let Self { port, host, tier, is_protected, .. } = *self;
+        let shared =
+            self.shared_hosts.get(port.node_port, host, tier).filter(|_| matches!(rank, PathRank::Regex));
         let name = action.name.clone().unwrap_or_default();
-        let denial_of = |conditions| denial(port, host, derived_name(&name, "denial"), conditions, rank);
+        let denial_of =
+            |conditions| denial(port, host, derived_name(&name, "denial"), conditions, (tier, rank));
         let share = shared.map(|shared| shared.share_of(resolver.route, conditions)).transpose();
         let share = share
             .inspect_err(|_| adjustments.denials.extend(is_protected.then(|| denial_of(conditions.clone()))))?
@@ -153,12 +151,12 @@ impl<'a> Placement<'_, 'a> {
         };
         let expression = share.map(|share| {
             SharedExpression::new(
-                port.place_route(action.clone(), host, conditions.clone(), own_rank),
+                port.place_route(action.clone(), host, conditions.clone(), (tier, own_rank)),
                 &share,
                 is_protected,
             )
         });
-        let route = own_conditions.map(|own| port.place_route(action, host, own, own_rank));
+        let route = own_conditions.map(|own| port.place_route(action, host, own, (tier, own_rank)));
         match route.map(|route| resolver.builder.add_route(route)).transpose() {
             Err(problem) if is_protected && resolver.builder.has_invalid_match(host, conditions) => {
                 adjustments.denials.push(denial_of(widen(conditions.clone())));
@@ -174,9 +172,15 @@ impl<'a> Placement<'_, 'a> {
 }
 
 /// Returns the denial for `conditions`, in place of a match that has this `rank`.
-fn denial(port: &Port<'_>, host: &str, name: String, conditions: MatchSpec, rank: PathRank) -> Denial {
+fn denial(
+    port: &Port<'_>,
+    host: &str,
+    name: String,
+    conditions: MatchSpec,
+    (tier, rank): (Tier, PathRank),
+) -> Denial {
     let response = RouteSpec { name: Some(name), ..fixed_response(500) };
-    Denial::new(port.place_route(response, host, conditions, rank.raised()), rank)
+    Denial::new(port.place_route(response, host, conditions, (tier, rank.raised())), rank)
 }
 
 pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {

@@ -25,7 +25,7 @@ use super::{
     shared_hosts::Share,
 };
 use crate::{
-    part::{PartBuilder, names::derived_name},
+    part::{PartBuilder, Tier, names::derived_name},
     resources::{ObjectId, object::Object, routes::Route},
     status::{Feedback, Warning},
 };
@@ -123,7 +123,12 @@ pub(super) fn apply(
     let mut by_place = HashMap::<_, Vec<_>>::new();
     for (owner, own) in in_order {
         by_place
-            .entry((owner.namespace(), &own.route.listeners, own.conditions.host.as_ref()))
+            .entry((
+                owner.namespace(),
+                &own.route.listeners,
+                own.conditions.host.as_ref(),
+                Tier::of(&own.conditions),
+            ))
             .or_default()
             .push(own);
     }
@@ -143,7 +148,9 @@ pub(super) fn apply(
             continue;
         };
         let namespace = &*owner.id.name.namespace;
-        let Some(candidates) = by_place.get(&(namespace, listeners, host)) else { continue };
+        let Some(candidates) = by_place.get(&(namespace, listeners, host, Tier::of(conditions))) else {
+            continue;
+        };
         // A prefix has no position, because it follows all expressions.
         let position = positions.get(&spec.name);
         let is_earlier =

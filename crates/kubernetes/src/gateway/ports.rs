@@ -12,7 +12,7 @@ use super::{
     precedence::PathRank,
 };
 use crate::{
-    part::{PartBuilder, names::entry_name, values::fixed_response},
+    part::{PartBuilder, Tier, names::entry_name, values::fixed_response},
     resources::{Kind, ObjectId, QualifiedName, object::Object, routes::Route},
     status::Failure,
 };
@@ -56,8 +56,8 @@ impl<'a> Port<'a> {
         hosts
     }
 
-    /// Reports the first host that `route` does not serve through `listener`, because the more specific listener of another object
-    /// receives its requests. `all` has the listeners of the Gateway and its ListenerSets.
+    /// Reports the first host that `route` does not serve through `listener`, because a more specific listener that the route
+    /// does not select receives its requests. `all` has the listeners of the Gateway and its ListenerSets.
     pub fn lost_host(
         &self,
         listener: &ResolvedListener<'a>,
@@ -67,11 +67,12 @@ impl<'a> Port<'a> {
         let own = listener.spec.hostname.as_str();
         let is_parent = |other: &ResolvedListener<'_>| {
             let mut parents = route.spec.parent_refs.iter();
-            parents
-                .any(|parent| parent.target(Kind::Gateway, route.namespace()).as_ref() == Some(other.owner))
+            parents.any(|parent| {
+                parent.target(Kind::Gateway, route.namespace()).as_ref() == Some(other.owner)
+                    && parent.selects(other.spec)
+            })
         };
-        let mut rivals =
-            all.iter().filter(|other| other.owner != listener.owner && other.port() == listener.port());
+        let mut rivals = all.iter().filter(|other| other.port() == listener.port());
         rivals.find_map(|other| {
             let name = other.spec.hostname.as_str();
             let host = intersect(own, &route.spec.hostnames).into_iter().find(|host| takes_host(name, own, host))?;
@@ -160,7 +161,12 @@ impl<'a> Port<'a> {
                 .map_or("not-found".into(), |set| format!("{set}/not-found"));
             let route = RouteSpec {
                 name: Some(entry_name(&label, &(&self.listener_name, host))),
-                ..self.place_route(fixed_response(404), host, MatchSpec::default(), PathRank::Prefix(0))
+                ..self.place_route(
+                    fixed_response(404),
+                    host,
+                    MatchSpec::default(),
+                    (Tier::default(), PathRank::Prefix(0)),
+                )
             };
             builder.add_fallback_route(route);
         }
@@ -172,12 +178,15 @@ impl<'a> Port<'a> {
         route: RouteSpec,
         host: &str,
         conditions: MatchSpec,
-        rank: PathRank,
+        (tier, rank): (Tier, PathRank),
     ) -> RouteSpec {
         let conditions = MatchSpec {
             host: (!host.is_empty()).then(|| host.to_owned()),
             priority: self.uses_priorities.then(|| rank.priority(host)),
-            path_rank: rank.for_conditions(&conditions).filter(|_| !self.uses_priorities),
+            path_rank: tier
+                .raise(rank.value())
+                .or(rank.for_conditions(&conditions))
+                .filter(|_| !self.uses_priorities),
             ..conditions
         };
         RouteSpec {

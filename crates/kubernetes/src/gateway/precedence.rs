@@ -7,6 +7,7 @@
 use gogate_config::{document::Match, spec::MatchSpec};
 
 use super::hostnames::specificity;
+use crate::part::Tier;
 
 const PRIORITIES_PER_HOST: u64 = 10_000;
 
@@ -41,11 +42,11 @@ impl PathRank {
         }
     }
 
-    /// Returns the value of the rank that a route has been given. It is lower for an exact path with a priority, but still above that of
+    /// Returns the value of the rank that a route has been given within its tier. It is lower for an exact path with a priority, but still above that of
     /// every expression.
     pub fn value_in(conditions: &MatchSpec) -> u64 {
         let priority = conditions.priority.map(|priority| priority % PRIORITIES_PER_HOST);
-        priority.or(conditions.path_rank).unwrap_or(Self::of_path(conditions).value())
+        priority.or(conditions.path_rank.map(Tier::rank_within)).unwrap_or(Self::of_path(conditions).value())
     }
 
     /// Returns the `path_rank` for `conditions`, or `None` if their path already has this rank.

@@ -23,7 +23,7 @@ use super::{
     precedence::PathRank,
 };
 use crate::{
-    part::values::normalize_path,
+    part::{Tier, values::normalize_path},
     resources::{
         object::Object,
         routes::{Match, Route},
@@ -33,9 +33,9 @@ use crate::{
 /// A prefix has at most this many characters. The limit keeps a long expression below the expressions of the oldest namespace.
 const PATH_LENGTH_MAX: usize = 1024;
 
-/// The routes of each host, by the node's port and the host's name.
+/// The routes of each host, by the node's port, the host's name and the tier.
 #[derive(Default)]
-pub(super) struct SharedHosts<'a>(HashMap<(u16, &'a str), SharedHost<'a>>);
+pub(super) struct SharedHosts<'a>(HashMap<(u16, &'a str, Tier), SharedHost<'a>>);
 
 #[derive(Default)]
 pub(super) struct SharedHost<'a> {
@@ -65,8 +65,9 @@ pub(super) struct Share {
 
 impl<'a> SharedHosts<'a> {
     /// Records that `route` serves a host. Routes must be added oldest first.
-    pub fn add(&mut self, node_port: u16, host: &'a str, route: &'a Object<Route>) {
-        let SharedHost { routes, has_several_namespaces, .. } = self.0.entry((node_port, host)).or_default();
+    pub fn add(&mut self, node_port: u16, host: &'a str, tier: Tier, route: &'a Object<Route>) {
+        let SharedHost { routes, has_several_namespaces, .. } =
+            self.0.entry((node_port, host, tier)).or_default();
         *has_several_namespaces |= routes.first().is_some_and(|first| first.namespace() != route.namespace());
         if routes.last().is_none_or(|last| last.revision != route.revision) {
             routes.push(route);
@@ -88,8 +89,8 @@ impl<'a> SharedHosts<'a> {
     }
 
     /// Returns `None` unless several namespaces have routes for the host.
-    pub fn get<'s>(&'s self, node_port: u16, host: &'a str) -> Option<&'s SharedHost<'a>> {
-        self.0.get(&(node_port, host)).filter(|host| host.has_several_namespaces)
+    pub fn get<'s>(&'s self, node_port: u16, host: &'a str, tier: Tier) -> Option<&'s SharedHost<'a>> {
+        self.0.get(&(node_port, host, tier)).filter(|host| host.has_several_namespaces)
     }
 }
 
@@ -197,7 +198,7 @@ impl<'a> SharedHost<'a> {
 
 /// Returns the path as it is written, the conditions and the rank of each match. Invalid matches are left out, because they receive no
 /// requests.
-pub(super) fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
+fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
     static MATCH_ALL: LazyLock<[Match; 1]> = LazyLock::new(Default::default);
     let sources = route.spec.rules.iter();
     let sources =

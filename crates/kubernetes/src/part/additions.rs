@@ -37,9 +37,8 @@ pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unuse
 /// The advice for the owner of a route or a listener that waits for either limit.
 pub(crate) const FULL_CAPACITY: &str = "the gateway's memory is full, or the controller's part of the document has reached its limit; remove unused hosts and paths, or ask the gateway's operator";
 
-/// The secrets of served objects are admitted in any case if their namespace has at most this many, with at most this size together.
+/// The certificates of served objects are admitted in any case if their namespace has at most this many secrets.
 const FEW_SECRETS_MAX: usize = 50;
-const FEW_SECRETS_BYTES_MAX: usize = 512 << 10;
 
 /// Passwords and CA certificates up to this size are admitted in any case, because their objects deny all requests without them.
 const SMALL_SECRET_BYTES_MAX: usize = 4 << 10;
@@ -51,9 +50,9 @@ enum Addition<'a> {
     Object,
     /// The new hosts and paths of an object, as indexes of the part's routes, with everything else that the object adds.
     Routes(Vec<usize>),
-    /// A further stored secret of a served object, with a certificate or with many passwords or CA certificates.
+    /// The stored secret with a further certificate of a served object, or a deferred secret.
     Secret(&'a str),
-    /// A stored secret that is much larger than the one that it replaces.
+    /// A stored secret that is much larger than the one that it replaces, or a large new file of passwords or CA certificates.
     LargerSecret(&'a str),
     /// The server name that selects a certificate for this host of a served Ingress.
     ServerName(&'a str),
@@ -312,17 +311,14 @@ impl Rejections {
     fn add_secrets<'a>(&self, part: &'a Part, additions: &mut Additions<'a>, budget: &mut MemoryBudget) {
         let successors = self.active.successors_in(part);
         let mut lost_pairs = group_by_namespace(self.active.key_pairs_missing_from(part));
-        let bytes_of = |name: &str| part.secrets.get(name).map_or(0, String::len);
-        let mut with_many_secrets = group_by_namespace(part.secret_owners.keys());
-        with_many_secrets.retain(|_, names| {
-            names.len() > FEW_SECRETS_MAX
-                || names.iter().map(|name| bytes_of(name)).sum::<usize>() > FEW_SECRETS_BYTES_MAX
-        });
-        let can_wait = |name: &str| {
-            with_many_secrets.contains_key(namespace_of_entry(name))
-                && (part.key_pairs.contains(name)
-                    || self.is_deferred(name)
-                    || bytes_of(name) > SMALL_SECRET_BYTES_MAX)
+        let secrets = group_by_namespace(part.secret_owners.keys());
+        let is_one_of_many = |name: &str| {
+            (part.key_pairs.contains(name) || self.is_deferred(name))
+                && secrets[namespace_of_entry(name)].len() > FEW_SECRETS_MAX
+        };
+        let is_large_file = |name: &str| {
+            !part.key_pairs.contains(name)
+                && part.secrets.get(name).is_some_and(|value| value.len() > SMALL_SECRET_BYTES_MAX)
         };
         let mut replacements = Vec::from_iter(self.renewals(part));
         for (name, owner) in self.new_secrets(part) {
@@ -336,15 +332,17 @@ impl Rejections {
             } else if let Some(previous) = self.active.removed_version_of(name) {
                 budget.charge(bytes);
                 replacements.push(self.replacement(name, owner, previous));
-            } else if can_wait(name) {
+            } else if is_one_of_many(name) {
                 additions.insert((owner, Addition::Secret(name)), bytes);
+            } else if is_large_file(name) {
+                additions.insert((owner, Addition::LargerSecret(name)), bytes);
             } else {
                 budget.charge(bytes);
             }
         }
         for replacement in replacements {
             let (Replacement { name, owner, .. }, bytes) = (replacement, replacement.added_memory(part));
-            if bytes > 0 && can_wait(name) {
+            if bytes > 0 && (is_one_of_many(name) || is_large_file(name)) {
                 additions.insert((owner, Addition::LargerSecret(name)), bytes);
             } else {
                 budget.charge(bytes);

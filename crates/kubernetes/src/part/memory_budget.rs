@@ -90,8 +90,8 @@ impl MemoryBudget {
         )
     }
 
-    /// Takes `bytes` for a larger certificate of a large namespace if they fit. The previous certificate will expire, so the new one may
-    /// use half of the reserve.
+    /// Takes `bytes` for a larger secret of a served object if they fit. The object will stop working without that secret, so the
+    /// secret may use half of the reserve.
     pub(super) fn take_for_renewal(&mut self, bytes: usize) -> bool {
         self.take_leaving(bytes, self.reserve_bytes() / 2)
     }

@@ -61,7 +61,7 @@ pub(super) fn wider_hosts(host: &str) -> impl Iterator<Item = String> {
 }
 
 /// Returns the namespaces of a route's object and of its services.
-fn namespaces_of(route: &OwnedRoute) -> impl Iterator<Item = &str> {
+pub(crate) fn namespaces_of(route: &OwnedRoute) -> impl Iterator<Item = &str> {
     let services = route.spec.service.iter().chain(route.spec.split.iter().flat_map(|share| &share.service));
     route.namespace().into_iter().chain(services.map(|name| namespace_of_entry(name)))
 }

@@ -42,6 +42,12 @@ pub(crate) struct Reference {
 }
 
 impl Reference {
+    /// Returns whether the `sectionName` and `port` of a parent reference admit `listener`.
+    pub fn selects(&self, listener: &Listener) -> bool {
+        self.section_name.as_ref().is_none_or(|name| *name == listener.name)
+            && self.port.is_none_or(|port| port == listener.port)
+    }
+
     pub fn to(id: &ObjectId) -> Self {
         Self {
             group: Some(id.kind.group().to_owned()),

@@ -159,3 +159,75 @@ fn further_listeners_do_not_make_a_route_too_large() {
     set_listeners(&mut cluster, &Vec::from_iter(listeners));
     assert_eq!(targets(&cluster, ["c0.test/99", "c50.test/99"]), ["blog/web"; 2]);
 }
+
+#[test]
+fn the_policies_of_a_wildcard_route_apply_to_all_that_a_named_route_does_not_serve() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("all", "*.shop.test"), listener("blog", "blog.shop.test")]);
+    add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
+    let mut protected = protected_rule("/");
+    protected["matches"][0]["path"] = json!({ "type": "RegularExpression", "value": "/[^/]+/admin" });
+    add_route(&mut cluster, "shop/admin", "Gateway", &["*.shop.test"], &[protected]);
+    let mut rules = Vec::from_iter((0..70).map(|number| rule("PathPrefix", &format!("/p{number}"))));
+    rules.extend([rule("RegularExpression", r".*\.php"), rule("RegularExpression", "/(typo")]);
+    add_route(&mut cluster, "blog/web", "Gateway", &["blog.shop.test"], &rules);
+    let urls =
+        ["blog.shop.test/a/admin", "blog.shop.test/p69/admin", "blog.shop.test/a.php", "blog.shop.test/"];
+    assert_eq!(targets(&cluster, urls), ["shop/admin", "blog/web", "blog/web", "shop/open"]);
+}
+
+#[test]
+fn a_wider_listener_without_its_secret_changes_no_precedence() {
+    let (mut cluster, mut broken) = (cluster(), listener("all", "*.shop.test"));
+    broken["tls"]["certificateRefs"][0]["name"] = json!("typo");
+    set_listeners(&mut cluster, &[broken, listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "shop/open", "Gateway", &[], &[rule("PathPrefix", "/")]);
+    add_route(&mut cluster, "shop/admin", "Gateway", &["app.shop.test"], &[protected_rule("/")]);
+    assert_eq!(targets(&cluster, ["app.shop.test/"]), ["shop/admin"]);
+    for name in ["shop/open", "shop/admin"] {
+        assert_eq!(cluster.route_condition(name, "Accepted"), "True Accepted");
+    }
+}
+
+#[test]
+fn a_route_reports_a_narrower_listener_of_its_gateway_that_takes_its_host() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("all", "*.shop.test"), listener("app", "app.shop.test")]);
+    let parent = json!({ "name": "edge", "sectionName": "all" });
+    let spec =
+        json!({ "parentRefs": [parent], "hostnames": ["app.shop.test"], "rules": [protected_rule("/")] });
+    cluster.add(Kind::HttpRoute, "shop/admin", &json!({ "spec": spec }).to_string());
+    assert_eq!(cluster.route_condition("shop/admin", "Programmed"), "False HostnameConflict");
+}
+
+#[test]
+fn a_protected_host_without_its_listener_is_also_closed_for_another_team_that_forwards_to_its_services() {
+    let mut cluster = cluster();
+    cluster.grant("blog", "HTTPRoute", "Service");
+    let mut forwarding = rule("PathPrefix", "/");
+    forwarding["backendRefs"][0]["namespace"] = json!("blog");
+    add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[forwarding]);
+    let spec = json!({ "parentRef": { "name": "edge", "namespace": "shop" }, "listeners": [listener("app", "app.shop.test")] });
+    cluster.add(Kind::ListenerSet, "blog/set", &json!({ "spec": spec }).to_string());
+    let spec =
+        json!({ "parentRefs": [{ "kind": "ListenerSet", "name": "set" }], "rules": [protected_rule("/")] });
+    cluster.add(Kind::HttpRoute, "blog/admin", &json!({ "spec": spec }).to_string());
+    assert_eq!(targets(&cluster, ["app.shop.test/", "www.shop.test/"]), ["500", "shop/open"]);
+}
+
+#[test]
+fn many_listener_sets_without_their_secret_close_only_their_own_protected_paths() {
+    let mut cluster = cluster();
+    add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
+    add_route(&mut cluster, "blog/web", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/blog")]);
+    for number in 0..65 {
+        let (name, mut own) = (format!("c{number}"), listener("own", &format!("c{number}.shop.test")));
+        own["tls"]["certificateRefs"][0]["name"] = json!("missing");
+        let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
+        cluster.add(Kind::ListenerSet, &format!("shop/{name}"), &json!({ "spec": spec }).to_string());
+        let spec = json!({ "parentRefs": [{ "kind": "ListenerSet", "name": name }], "rules": [protected_rule("/admin")] });
+        cluster.add(Kind::HttpRoute, &format!("shop/{name}"), &json!({ "spec": spec }).to_string());
+    }
+    let urls = ["c64.shop.test/admin", "c64.shop.test/blog", "www.shop.test/admin"];
+    assert_eq!(targets(&cluster, urls), ["500", "blog/web", "shop/open"]);
+}

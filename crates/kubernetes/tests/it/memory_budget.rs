@@ -787,14 +787,14 @@ fn only_the_larger_renewals_of_a_namespace_with_many_certificates_wait_when_the_
 }
 
 #[test]
-fn many_growing_password_files_are_not_stored_when_the_memory_is_full() {
+fn growing_password_files_are_not_stored_when_the_memory_is_full() {
     let users = |count: usize| {
         let lines = (0..count).map(|number| format!("user{number}:{{SHA}}GpHWL3ymc5liWkNopqtdSjuqYHM=\n"));
         json!({ "auth": String::from_iter(lines) })
     };
     let servers = full_servers(|state| {
         state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
-        for name in (0..55).map(|number| format!("u{number}")) {
+        for name in (0..5).map(|number| format!("u{number}")) {
             add(state, "secrets", &format!("saas/{name}"), json!({ "stringData": users(1) }));
             add_ingress(state, &format!("saas/{name}"), 1, false);
             ingress(state, &name)["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.ingress.kubernetes.io/auth-secret": name });
@@ -807,11 +807,11 @@ fn many_growing_password_files_are_not_stored_when_the_memory_is_full() {
         }
     });
     let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "u54", "memory is full"));
+    servers.wait_until(|state| has_event(state, "u4", "memory is full"));
     servers.update(|state| {
         let is_forwarded =
             |host| route_for(state, host, "/0").is_some_and(|route| route["service"].is_string());
-        assert_eq!(["saas-u0.shop.test", "saas-u54.shop.test"].map(is_forwarded), [true, false]);
+        assert_eq!(["saas-u0.shop.test", "saas-u4.shop.test"].map(is_forwarded), [true, false]);
     });
 }
 

@@ -308,8 +308,7 @@ fn a_protected_host_is_denied_while_its_listener_waits_for_memory() {
     apply_change(&servers, |state| {
         gateway(state, 0)["spec"]["listeners"].as_array_mut().unwrap().push(http_listener(0, "admin"));
         let parent = json!({ "name": "g0", "namespace": "saas", "sectionName": "admin" });
-        let spec =
-            json!({ "parentRefs": [parent], "rules": [{ "backendRefs": [{ "name": "web", "port": 80 }] }] });
+        let spec = json!({ "parentRefs": [parent], "rules": [{ "matches": [{ "path": { "value": "/app" } }], "backendRefs": [{ "name": "web", "port": 80 }] }] });
         let metadata = json!({ "annotations": { "gogate.dev/policies": "login" } });
         add(state, "httproutes", "shop/admin", json!({ "metadata": metadata, "spec": spec }));
         let open = &mut state.objects.get_mut("httproutes").unwrap()[0]["spec"]["hostnames"];
@@ -320,6 +319,9 @@ fn a_protected_host_is_denied_while_its_listener_waits_for_memory() {
         let of_host =
             Vec::from_iter(routes.iter().filter(|route| route["match"]["host"] == http_host(0, "admin")));
         let [denial] = of_host[..] else { panic!("{of_host:?}") };
-        assert!(denial["respond"]["status"] == 500 && denial["match"]["path_regex"] == "/.*", "{denial}");
+        assert!(
+            denial["respond"]["status"] == 500 && denial["match"]["path_regex"] == "/(?:app).*",
+            "{denial}"
+        );
     });
 }

@@ -1,0 +1,90 @@
+//! Divides the routes of one host into tiers. Every route of a tier precedes all routes of the lower tiers, whatever their paths.
+
+use std::{collections::HashMap, sync::Arc};
+
+use gogate_config::{path_regex, spec::MatchSpec};
+
+use super::output::{OwnedRoute, Part};
+
+/// The number of values of `path_rank` that one tier has.
+const RANKS_PER_TIER: u64 = 20_000;
+
+/// A group of the routes of one host. The default is the lowest tier, whose routes have their ordinary ranks.
+#[derive(Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Tier(u64);
+
+impl Tier {
+    /// The gateway accepts a `path_rank` of up to 1,000,000.
+    pub const HIGHEST: Self = Self(49);
+
+    /// Returns the tier that has this number of tiers below it.
+    pub fn above(lower_tiers: usize) -> Self {
+        Self(lower_tiers as u64).min(Self::HIGHEST)
+    }
+
+    pub fn of(conditions: &MatchSpec) -> Self {
+        Self(conditions.path_rank.unwrap_or_default() / RANKS_PER_TIER)
+    }
+
+    /// Returns the `path_rank` for a rank within this tier, or `None` in the lowest tier.
+    pub fn raise(self, rank: u64) -> Option<u64> {
+        (self.0 > 0).then(|| self.0 * RANKS_PER_TIER + rank)
+    }
+
+    pub fn rank_within(path_rank: u64) -> u64 {
+        path_rank % RANKS_PER_TIER
+    }
+}
+
+type Path = [Option<String>; 3];
+
+fn path_of(conditions: &MatchSpec) -> Path {
+    [conditions.path.clone(), conditions.path_prefix.clone(), conditions.path_regex.clone()]
+}
+
+/// Returns the paths of the routes that the gateway recognizes as hiding a route with these `conditions`.
+fn covering_paths(conditions: &MatchSpec) -> Vec<Path> {
+    let mut paths = vec![path_of(conditions)];
+    if conditions.path.is_none() && conditions.path_prefix.is_none() {
+        paths.extend(["/.*", ".*"].map(|regex| [None, None, Some(regex.to_owned())]));
+        let prefixes = conditions.path_regex.iter().flat_map(|regex| path_regex::prefixes(regex));
+        paths.extend(prefixes.map(|prefix| [None, Some(prefix), None]));
+    }
+    paths
+}
+
+/// Returns the conditions other than the host and the path.
+fn further_conditions(conditions: &MatchSpec) -> MatchSpec {
+    MatchSpec {
+        host: None,
+        path: None,
+        path_prefix: None,
+        path_regex: None,
+        path_rank: None,
+        ..conditions.clone()
+    }
+}
+
+/// Removes the routes all of whose requests a higher tier receives, because the gateway refuses a route that no request reaches.
+pub(crate) fn remove_hidden_routes(part: &mut Part) {
+    let mut raised = HashMap::<_, HashMap<Path, Vec<_>>>::new();
+    for route in &part.routes {
+        if let Some(own) = route.spec.r#match.as_ref().filter(|own| Tier::of(own) > Tier::default()) {
+            let of_host = raised.entry((route.spec.listeners.clone(), own.host.clone())).or_default();
+            of_host.entry(path_of(own)).or_default().push((Tier::of(own), further_conditions(own)));
+        }
+    }
+    if raised.is_empty() {
+        return;
+    }
+    let is_hidden = |route: &Arc<OwnedRoute>| {
+        let Some(own) = &route.spec.r#match else { return false };
+        let Some(of_host) = raised.get(&(route.spec.listeners.clone(), own.host.clone())) else {
+            return false;
+        };
+        let covering = [MatchSpec::default(), further_conditions(own)];
+        let mut others = covering_paths(own).into_iter().filter_map(|path| of_host.get(&path)).flatten();
+        others.any(|(tier, conditions)| *tier > Tier::of(own) && covering.contains(conditions))
+    };
+    part.routes.retain(|route| !is_hidden(route));
+}
