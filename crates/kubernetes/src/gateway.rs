@@ -7,6 +7,7 @@ mod attachment;
 mod backend_tls;
 mod backends;
 mod classes;
+mod copies;
 mod denials;
 mod exclusions;
 mod external_auth;
@@ -70,8 +71,9 @@ pub(crate) fn translate<'a>(
     // All routes are attached before any is translated, because an expression depends on the other routes of its host.
     let parents = attachment::ParentIndex::new(&gateways);
     let routes = oldest_first(snapshot.routes.values().flat_map(BTreeMap::values));
-    let attachments: Vec<_> =
+    let mut attachments: Vec<_> =
         routes.iter().map(|route| parents.attach(builder, &mut gateways, quota, route)).collect();
+    copies::detach_excess(&routes, &mut attachments, &gateways, feedback);
 
     for port in gateways.iter_mut().flat_map(|gateway| gateway.ports.values_mut()) {
         port.uses_priorities = port.has_expressions && builder.rejections.active.lacks_format_9

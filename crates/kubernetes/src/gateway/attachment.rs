@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{
+    copies::{OBJECT_ROUTES_MAX, matches_of},
     hostnames::{covers, intersect, specificity},
     http::has_shared_policies,
     instance::GatewayInstance,
@@ -155,8 +156,13 @@ fn admit<'a>(
             "the route has more than {COMBINATIONS_MAX} combinations of host, match and backend on one listener; use wildcards or fewer matches"
         ));
     }
-    let matches: usize = rules.iter().map(|rule| rule.matches.len().max(1)).sum();
-    quota.admit(route, all_hosts * matches, builder.rejections)
+    let matches = matches_of(&route.spec);
+    if all_hosts * matches > OBJECT_ROUTES_MAX {
+        return Err(format!(
+            "the route has more than {OBJECT_ROUTES_MAX} combinations of listener, host and match; use fewer parents, hosts or matches"
+        ));
+    }
+    quota.admit(route, hosts_max * matches, builder.rejections)
 }
 
 /// Returns the absent listeners of `parent` whose requests may reach other routes of the namespace of `route`. `is_served` receives the

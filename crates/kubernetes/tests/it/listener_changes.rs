@@ -1,6 +1,12 @@
 //! A listener that is added, or that stops working, neither opens a protected host nor hands a host to another team.
 
-use gogate_kubernetes::resources::Kind;
+use std::collections::BTreeSet;
+
+use gogate_kubernetes::{
+    part::Rejections,
+    resources::Kind,
+    translate::{Translation, Translator},
+};
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, only_entry, rank_for_path};
@@ -230,4 +236,28 @@ fn many_listener_sets_without_their_secret_close_only_their_own_protected_paths(
     }
     let urls = ["c64.shop.test/admin", "c64.shop.test/blog", "www.shop.test/admin"];
     assert_eq!(targets(&cluster, urls), ["500", "blog/web", "shop/open"]);
+}
+
+#[test]
+fn a_namespace_with_too_many_routes_for_all_listeners_loses_only_the_last_listeners() {
+    let mut cluster = cluster();
+    for route in 0..8 {
+        let rules = Vec::from_iter((0..100).map(|number| rule("PathPrefix", &format!("/{route}/{number}"))));
+        add_route(&mut cluster, &format!("blog/r{route}"), "Gateway", &[], &rules);
+    }
+    let listeners = (0..60).map(|number| listener(&format!("l{number}"), &format!("c{number}.test")));
+    set_listeners(&mut cluster, &Vec::from_iter(listeners));
+    // The limit of the part is not applied here, so that only the limit of the namespace has an effect.
+    let Cluster { snapshot, settings, .. } = &cluster;
+    let Translation { part, feedback } = Translator { snapshot, settings, shared_policies: &BTreeSet::new() }
+        .translate(&Rejections::default());
+    let count = |host: &str| {
+        let matches = part.document.routes.iter().filter_map(|route| route.r#match.as_ref());
+        matches.filter(|own| own.host.as_deref() == Some(host)).count()
+    };
+    assert_eq!(["c0.test", "c55.test", "c56.test"].map(count), [800, 800, 0]);
+    assert_eq!(
+        feedback.warnings.iter().filter(|own| own.message.contains("all of its listeners")).count(),
+        8
+    );
 }
