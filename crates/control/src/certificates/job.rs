@@ -17,7 +17,7 @@ use super::{
     serving::Certificates,
 };
 
-const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay after a record could not be saved. It replaces the record's retry time, so that retries do not flood
 /// the CA.

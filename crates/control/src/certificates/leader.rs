@@ -130,6 +130,7 @@ impl Leader {
         let mut refreshes = self.certificates.subscribe_to_refreshes();
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_caught_up = false;
         loop {
             let mut ended = tokio::select! {
                 _ = poll.tick() => None,
@@ -144,13 +145,27 @@ impl Leader {
                 ended = self.tasks.try_join_next();
             }
             if self.cluster.leads() && self.certificates.secrets().problem().is_none() {
-                self.lead().await;
+                has_caught_up = has_caught_up || self.catch_up().await;
+                if has_caught_up {
+                    self.lead().await;
+                }
             } else {
+                has_caught_up = false;
                 self.tasks.abort_all();
                 self.running.clear();
                 self.visited.clear();
             }
         }
+    }
+
+    /// Brings the inventory of a new leader up to date, and returns whether that has succeeded. With an outdated record, a failed order
+    /// would count as visited without being retried or logged.
+    async fn catch_up(&self) -> bool {
+        let is_current = self.cluster.linearizable(job::CLUSTER_CALL_TIMEOUT).await.is_ok();
+        if is_current {
+            self.certificates.refresh().await;
+        }
+        is_current
     }
 
     async fn lead(&mut self) {
