@@ -14,7 +14,7 @@ use crate::{
 /// The number of gogate routes of one object. The 64 listeners of one Gateway cannot take an object beyond this number.
 pub(super) const OBJECT_ROUTES_MAX: usize = 15_000;
 
-/// A part holds fewer than 30,000 routes. With the margin for one more object, a new object is left out by the limit of the part, which
+/// A part holds about 30,000 short routes. With the margin for one more object, a new object is left out by the limit of the part, which
 /// prefers the routes that are served.
 const NAMESPACE_ROUTES_MAX: usize = 30_000 + OBJECT_ROUTES_MAX;
 
