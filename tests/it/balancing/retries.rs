@@ -1,4 +1,4 @@
-//! Which requests are retried, and how often.
+//! Tests the conditions for retrying a request, and the limits on attempts, time and the retry budget.
 
 use std::sync::{
     Arc,

@@ -46,6 +46,7 @@ pub(super) struct DeniedHostname<'a> {
     /// The index of a listener that may receive the route's requests.
     pub receiver: usize,
     pub hostname: &'a str,
+    /// Whether the listener is absent. Otherwise the listener works, and the route is too large.
     pub is_absent: bool,
 }
 

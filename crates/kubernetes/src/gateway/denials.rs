@@ -37,7 +37,7 @@ pub(super) struct Denial {
     beginnings: Vec<String>,
     /// Whether every request whose path has one of the `beginnings` is denied.
     is_unconditional: bool,
-    /// Whether the host belongs to a listener that is not served. No route of a wider listener would receive its requests otherwise.
+    /// Whether the host belongs to a listener that is not served. If that listener worked, no wider listener would receive these requests.
     pub is_of_absent_listener: bool,
 }
 

@@ -34,7 +34,7 @@ use crate::resources::{Kind, object::Owner};
 /// The advice for the owner of a route or a Secret that is left out.
 pub(crate) const FULL_MEMORY: &str = "the gateway's memory is full; remove unused hosts and paths, or ask the gateway's operator to raise its memory limit";
 
-/// The advice for the owner of a route or a listener that waits for either limit.
+/// The advice for the owner of a route or a listener that waits for memory or for space in the part.
 pub(crate) const FULL_CAPACITY: &str = "the gateway's memory is full, or the controller's part of the document has reached its limit; remove unused hosts and paths, or ask the gateway's operator";
 
 /// The certificates of served objects are admitted in any case if their namespace has at most this many secrets.

@@ -199,7 +199,7 @@ impl<'a> PartBuilder<'a> {
         Err(reason)
     }
 
-    /// Adds a 404 route of a Gateway's port. If another route has the same match, the 404 route takes its place once it is postponed.
+    /// Adds a 404 route of a Gateway's port. If another route has the same match, the 404 route is added only when that route is postponed.
     pub fn add_fallback_route(&mut self, spec: RouteSpec) {
         // The gateway refuses this route only if another route already matches all of its requests.
         if let Ok(RouteOutcome::Duplicate) = self.add_route(spec.clone()) {

@@ -27,7 +27,7 @@ pub(super) fn route_indexes_by_owner(part: &Part) -> HashMap<&Owner, Vec<usize>>
 }
 
 impl Rejections {
-    /// `document` is the JSON of `part`.
+    /// Returns the new routes of each served object that can be postponed. `document` is the JSON of `part`.
     pub(super) fn further_routes<'a>(&self, part: &'a Part, document: &Value) -> FurtherRoutes<'a> {
         let Some(served) = &self.active.served_entries else { return FurtherRoutes::default() };
         let mut by_owner = HashMap::new();

@@ -42,7 +42,7 @@ pub(super) struct ListenerGrowth<'a> {
     pub listener: &'a str,
     pub hostname: &'a str,
     pub bytes: usize,
-    /// What happens to the listener if its growth does not fit.
+    /// Whether the listener is postponed or closed if `bytes` exceed the memory budget or the limit of the part.
     pub restriction: ListenerRestriction,
 }
 

@@ -34,7 +34,7 @@ pub struct Rejections {
     pub(crate) postponed_routes: PostponedRoutes,
     /// The Ingress hosts that use the default certificate, because the nodes lack the memory for their server names.
     postponed_server_names: HashSet<String>,
-    /// The listeners of served Gateways whose growth does not fit, by the name of the gogate listener and then by host name.
+    /// The listeners of served Gateways and ListenerSets whose growth does not fit, by the name of the gogate listener and then by host name.
     restricted_listeners: HashMap<String, HashMap<String, ListenerRestriction>>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
@@ -48,7 +48,7 @@ pub struct Rejections {
     pub(super) revision: u64,
 }
 
-/// The treatment of a served Gateway's listener whose growth does not fit.
+/// The treatment of a listener of a served Gateway or ListenerSet if the listener's growth does not fit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ListenerRestriction {
     /// The port is served as if the listener did not exist.

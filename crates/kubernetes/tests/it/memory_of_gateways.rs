@@ -61,7 +61,7 @@ fn the_new_listeners_of_a_served_gateway_wait_for_memory_but_renamed_ones_do_not
 fn apply_change(servers: &MockServers, change: impl FnOnce(&mut MockState)) {
     let versions = servers.update(|state| {
         change(state);
-        // Without any change of the part, the test could not tell when the controller has finished.
+        // The renewal makes the controller apply a new part even if all of `change` is postponed, so that the test can wait for that part.
         renew_shop_certificate(state);
         state.parts.len()
     });
