@@ -13,6 +13,7 @@ mod ingress;
 mod listener_changes;
 mod memory_budget;
 mod memory_of_gateways;
+mod memory_of_secrets;
 mod memory_of_server_names;
 mod mock_servers;
 mod permissions;

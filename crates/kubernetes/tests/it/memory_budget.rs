@@ -11,10 +11,10 @@ use crate::{
     secret_store::key_pair,
 };
 
-const COMPILED_BYTES_MAX: usize = 400 << 10;
+pub const COMPILED_BYTES_MAX: usize = 400 << 10;
 
 /// Adds an Ingress with the host `NAMESPACE-NAME.shop.test`, whose certificate is in the Secret of the same name if it has `tls`.
-fn add_ingress(state: &mut MockState, name: &str, paths: usize, tls: bool) {
+pub fn add_ingress(state: &mut MockState, name: &str, paths: usize, tls: bool) {
     let mut ingress = manifest(&format!("Prefix {}.shop.test/ web", name.replace('/', "-")), &[]);
     let list = &mut ingress["spec"]["rules"][0]["http"]["paths"];
     let path =
@@ -26,12 +26,12 @@ fn add_ingress(state: &mut MockState, name: &str, paths: usize, tls: bool) {
     add(state, "ingresses", name, ingress);
 }
 
-fn add_customers(state: &mut MockState) {
+pub fn add_customers(state: &mut MockState) {
     (0..100).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 25, false));
 }
 
 /// Returns servers whose gateway serves the shop's Ingress with its first certificate.
-fn servers_with_a_shop(prepare: impl FnOnce(&mut MockState)) -> MockServers {
+pub fn servers_with_a_shop(prepare: impl FnOnce(&mut MockState)) -> MockServers {
     let servers = servers_with_two_teams();
     servers.update(|state| {
         state.compiled_bytes_max = Some(COMPILED_BYTES_MAX);
@@ -129,29 +129,6 @@ fn new_gateways_leave_memory_for_the_listener_changes_of_another_namespace() {
 }
 
 #[test]
-fn the_certificates_of_served_ingresses_are_not_stored_beyond_the_budget() {
-    let servers = servers_with_a_shop(|state| {
-        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
-        (0..60).for_each(|number| add_ingress(state, &format!("saas/n{number}"), 7, true));
-    });
-    servers.update(|state| {
-        // The reserve for small namespaces is a quarter of this limit, which leaves the memory for a few certificates.
-        state.compiled_bytes_max = Some((state.active_bytes() + (5 << 10)) * 4 / 3);
-        (0..60).for_each(|number| {
-            add(state, "secrets", &format!("saas/n{number}"), json!({ "stringData": key_pair() }));
-        });
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "n59", "memory is full"));
-    servers.update(|state| {
-        assert!(
-            certificate_of(state, "saas-n0.shop.test").is_string() && serves(state, "saas-n59.shop.test")
-        );
-        assert!(state.secrets.len() < 60, "{} secrets", state.secrets.len());
-    });
-}
-
-#[test]
 fn objects_that_were_left_out_are_served_soon_after_the_memory_limit_is_raised() {
     let servers = servers_with_a_shop(|_| ());
     servers.update(add_customers);
@@ -159,29 +136,6 @@ fn objects_that_were_left_out_are_served_soon_after_the_memory_limit_is_raised()
     servers.wait_until(|state| has_event(state, "n99", "memory"));
     servers.update(|state| state.compiled_bytes_max = Some(10 * COMPILED_BYTES_MAX));
     servers.wait_until(|state| serves(state, "saas-n99.shop.test"));
-}
-
-#[test]
-fn a_renewal_that_does_not_fit_after_the_memory_limit_is_lowered_holds_up_no_edit() {
-    let servers = servers_with_a_shop(|state| {
-        state.compiled_bytes_max = Some(10 * COMPILED_BYTES_MAX);
-        add_customers(state);
-    });
-    let old = servers.update(|state| {
-        state.compiled_bytes_max = Some(COMPILED_BYTES_MAX);
-        renew_shop_certificate(state);
-        let shop = &mut state.objects.get_mut("ingresses").unwrap()[0];
-        shop["metadata"]["annotations"] =
-            json!({ "nginx.ingress.kubernetes.io/allowlist-source-range": "192.0.2.0/24" });
-        certificate_of(state, "shop-web.shop.test")
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "web", "the previous certificate is served"));
-    servers.update(|state| {
-        assert!(state.parts.last().unwrap().to_string().contains("192.0.2.0/24"));
-        assert!(serves(state, "saas-n99.shop.test"));
-        assert_eq!(certificate_of(state, "shop-web.shop.test"), old);
-    });
 }
 
 /// Returns servers on which the large namespace `saas` has the Ingresses `n0` to `n19`, and no memory is left for any namespace.
@@ -199,7 +153,7 @@ pub fn ingress<'a>(state: &'a mut MockState, name: &str) -> &'a mut Value {
     ingresses.iter_mut().find(|own| own["metadata"]["name"] == name).unwrap()
 }
 
-fn route_for<'a>(state: &'a MockState, host: &str, path: &str) -> Option<&'a Value> {
+pub fn route_for<'a>(state: &'a MockState, host: &str, path: &str) -> Option<&'a Value> {
     let routes = state.parts.last().unwrap()["routes"].as_array().unwrap();
     routes.iter().find(|route| route["match"]["host"] == host && route["match"]["path_prefix"] == path)
 }
@@ -427,43 +381,6 @@ fn every_kind_of_restriction_is_added_to_a_served_host_when_the_memory_is_full()
     });
 }
 
-/// Returns full servers on which the namespace `saas` also has the Ingresses `t0` to `t54`, each with a certificate.
-fn full_servers_with_many_certificates() -> MockServers {
-    full_servers(|state| {
-        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
-        for name in (0..55).map(|number| format!("saas/t{number}")) {
-            add(state, "secrets", &name, json!({ "stringData": key_pair() }));
-            add_ingress(state, &name, 1, true);
-        }
-    })
-}
-
-#[test]
-fn hosts_keep_their_shared_certificate_if_their_own_ones_do_not_fit() {
-    let names = Vec::from_iter((0..60).map(|number| format!("t{number}")));
-    let servers = full_servers(|state| {
-        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
-        add(state, "secrets", "saas/shared", json!({ "stringData": key_pair() }));
-        for name in &names {
-            add_ingress(state, &format!("saas/{name}"), 1, true);
-            ingress(state, name)["spec"]["tls"][0]["secretName"] = json!("shared");
-        }
-    });
-    let stored = servers.update(|state| {
-        for name in &names {
-            add(state, "secrets", &format!("saas/{name}"), json!({ "stringData": key_pair() }));
-            ingress(state, name)["spec"]["tls"][0]["secretName"] = json!(name);
-        }
-        state.secrets.len()
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "t59", "the previous certificate is served"));
-    servers.update(|state| {
-        assert!(certificate_of(state, "saas-t59.shop.test").to_string().contains("saas.shared."));
-        assert!(state.secrets.len() <= stored + 1, "{:?}", state.secrets);
-    });
-}
-
 #[test]
 fn a_new_restriction_waits_with_its_certificate_until_an_open_route_moves_to_its_host() {
     let servers = full_servers(|_| ());
@@ -491,29 +408,6 @@ fn a_new_restriction_waits_with_its_certificate_until_an_open_route_moves_to_its
 }
 
 #[test]
-fn a_secret_can_be_deleted_and_created_again_when_the_memory_is_full() {
-    let servers = full_servers_with_many_certificates();
-    let has_certificate =
-        |state: &MockState| certificate_of(state, "saas-t0.shop.test").to_string().contains("saas.t0.");
-    servers.update(|state| {
-        assert!(has_certificate(state));
-        add_ingress(state, "saas/new", 1, false);
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "new", "memory"));
-    servers.update(|state| {
-        state.objects.get_mut("secrets").unwrap().retain(|secret| secret["metadata"]["name"] != "t0");
-        state.watch_generation += 1;
-    });
-    servers.wait_until(|state| !has_certificate(state));
-    servers.update(|state| {
-        add(state, "secrets", "saas/t0", json!({ "stringData": key_pair() }));
-        state.watch_generation += 1;
-    });
-    servers.wait_until(has_certificate);
-}
-
-#[test]
 fn a_metric_reports_full_memory_until_the_limit_is_raised() {
     let servers = servers_with_a_shop(|_| ());
     servers.update(add_customers);
@@ -523,25 +417,6 @@ fn a_metric_reports_full_memory_until_the_limit_is_raised() {
     servers.update(|state| state.compiled_bytes_max = Some(10 * COMPILED_BYTES_MAX));
     servers.wait_until(|state| serves(state, "saas-n99.shop.test"));
     assert!(servers.controller_metrics().contains("\ngogate_kubernetes_memory_full 0\n"));
-}
-
-#[test]
-fn a_certificate_can_be_replaced_by_another_secret_when_the_memory_is_full() {
-    let servers = full_servers_with_many_certificates();
-    servers.update(|state| {
-        add(state, "secrets", "saas/new", json!({ "stringData": key_pair() }));
-        add_ingress(state, "saas/new", 1, true);
-        for (namespace, name) in [("shop", "web"), ("saas", "t0")] {
-            add(state, "secrets", &format!("{namespace}/next"), json!({ "stringData": key_pair() }));
-            ingress(state, name)["spec"]["tls"][0]["secretName"] = json!("next");
-        }
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| {
-        ["shop-web.shop.test", "saas-t0.shop.test"]
-            .iter()
-            .all(|host| certificate_of(state, host).to_string().contains(".next."))
-    });
 }
 
 #[test]
@@ -745,88 +620,6 @@ fn a_large_ingress_can_be_deleted_and_created_under_another_name_when_the_memory
         state.watch_generation += 1;
     });
     servers.wait_until(|state| route_for(state, "saas-large.shop.test", "/499").is_some());
-}
-
-/// Renews a Secret with a certificate whose chain has `length` certificates.
-fn renew_with_chain(state: &mut MockState, name: &str, length: usize) {
-    let mut pair = key_pair();
-    pair["tls.crt"] = json!(pair["tls.crt"].as_str().unwrap().repeat(length));
-    let secrets = state.objects.get_mut("secrets").unwrap();
-    secrets.iter_mut().find(|secret| secret["metadata"]["name"] == name).unwrap()["stringData"] = pair;
-    state.watch_generation += 1;
-}
-
-#[test]
-fn only_the_larger_renewals_of_a_namespace_with_many_certificates_wait_when_the_memory_is_full() {
-    let servers = full_servers_with_many_certificates();
-    let hosts = ["saas-t0.shop.test", "saas-t1.shop.test", "shop-web.shop.test"];
-    let old = servers.update(|state| hosts.map(|host| certificate_of(state, host)));
-    let is_renewed = |state: &MockState, index: usize| certificate_of(state, hosts[index]) != old[index];
-    servers.update(|state| add_ingress(state, "saas/waiting", 1, false));
-    let controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "waiting", "memory"));
-    servers.update(|state| {
-        for (name, length) in [("t0", 5), ("t1", 1), ("web", 5)] {
-            renew_with_chain(state, name, length);
-        }
-    });
-    servers.wait_until(|state| {
-        has_event(state, "t0", "the previous certificate is served")
-            && is_renewed(state, 1)
-            && is_renewed(state, 2)
-    });
-    drop(controller);
-    servers.update(|state| ingress(state, "n0")["spec"]["rules"][0]["host"] = json!("restarted.test"));
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| serves(state, "restarted.test"));
-    servers.update(|state| {
-        assert!(!is_renewed(state, 0));
-        state.reported_bytes_max = None;
-    });
-    servers.wait_until(|state| is_renewed(state, 0));
-}
-
-#[test]
-fn growing_password_files_are_not_stored_when_the_memory_is_full() {
-    let users = |count: usize| {
-        let lines = (0..count).map(|number| format!("user{number}:{{SHA}}GpHWL3ymc5liWkNopqtdSjuqYHM=\n"));
-        json!({ "auth": String::from_iter(lines) })
-    };
-    let servers = full_servers(|state| {
-        state.compiled_bytes_max = Some(2 * COMPILED_BYTES_MAX);
-        for name in (0..5).map(|number| format!("u{number}")) {
-            add(state, "secrets", &format!("saas/{name}"), json!({ "stringData": users(1) }));
-            add_ingress(state, &format!("saas/{name}"), 1, false);
-            ingress(state, &name)["metadata"]["annotations"] = json!({ "nginx.ingress.kubernetes.io/auth-type": "basic", "nginx.ingress.kubernetes.io/auth-secret": name });
-        }
-    });
-    servers.update(|state| {
-        // The first Secret is the shop's certificate. The file of `u0` gains only one user.
-        for (index, secret) in state.objects.get_mut("secrets").unwrap().iter_mut().skip(1).enumerate() {
-            secret["stringData"] = users(if index == 0 { 2 } else { 1000 });
-        }
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "u4", "memory is full"));
-    servers.update(|state| {
-        let is_forwarded =
-            |host| route_for(state, host, "/0").is_some_and(|route| route["service"].is_string());
-        assert_eq!(["saas-u0.shop.test", "saas-u4.shop.test"].map(is_forwarded), [true, false]);
-    });
-}
-
-#[test]
-fn larger_renewals_may_use_half_of_the_reserve() {
-    let servers = full_servers_with_many_certificates();
-    let old = servers.update(|state| {
-        // The reserve is a quarter of this limit, and it is just free.
-        state.reported_bytes_max = Some(state.active_bytes() * 4 / 3);
-        (0..55).for_each(|number| renew_with_chain(state, &format!("t{number}"), 30));
-        certificate_of(state, "saas-t0.shop.test")
-    });
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| has_event(state, "t54", "the previous certificate is served"));
-    servers.update(|state| assert_ne!(certificate_of(state, "saas-t0.shop.test"), old));
 }
 
 #[test]
