@@ -38,10 +38,11 @@ use self::{
     attachment::Attachment,
     backend_tls::BackendTlsPolicies,
     backends::BackendResolver,
+    copies::CopyLimits,
     http::{Adjustments, Neighbours},
     inputs::{GatewayInputs, RouteInputs},
     instance::GatewayInstance,
-    named_hosts::NamedHosts,
+    named_hosts::{NamedHosts, RouteTiers},
     route_report::RouteReport,
     shared_hosts::SharedHosts,
 };
@@ -71,9 +72,15 @@ pub(crate) fn translate<'a>(
     // All routes are attached before any is translated, because an expression depends on the other routes of its host.
     let parents = attachment::ParentIndex::new(&gateways);
     let routes = oldest_first(snapshot.routes.values().flat_map(BTreeMap::values));
-    let mut attachments: Vec<_> =
-        routes.iter().map(|route| parents.attach(builder, &mut gateways, quota, route)).collect();
-    copies::detach_excess(&routes, &mut attachments, &gateways, feedback);
+    let mut copies = CopyLimits::new(builder.rejections);
+    let mut attachments: Vec<_> = routes
+        .iter()
+        .map(|route| parents.attach(builder, &mut gateways, quota, &mut copies, route))
+        .collect();
+    attachment::detach_excess(&routes, &mut attachments, &gateways, &mut copies, feedback);
+    if copies.is_reached {
+        builder.record_excess_copies();
+    }
 
     for port in gateways.iter_mut().flat_map(|gateway| gateway.ports.values_mut()) {
         port.uses_priorities = port.has_expressions && builder.rejections.active.lacks_format_9
@@ -159,7 +166,13 @@ fn record_hosts<'a>(
             continue;
         };
         for host in port.route_hosts(&listener.spec.hostname, &route.spec.hostnames) {
-            shared_hosts.add(port.node_port, host, named_hosts.tier_of(route, port.node_port, host), route);
+            let RouteTiers { catch_all, others } = named_hosts.tiers_of(route, port.node_port, host);
+            if catch_all == others || matches::has_catch_all(&route.spec) {
+                shared_hosts.add(port.node_port, host, catch_all, route);
+            }
+            if catch_all != others && matches::has_selective_match(&route.spec) {
+                shared_hosts.add(port.node_port, host, others, route);
+            }
         }
     }
 }
@@ -171,18 +184,20 @@ fn named_hosts<'a>(
     gateways: &[GatewayInstance<'a>],
     lacks_format_9: bool,
 ) -> NamedHosts<'a> {
-    let (mut named_hosts, mut listeners) = (NamedHosts::default(), Vec::new());
+    let mut named_hosts = NamedHosts::default();
     for (route, attachments) in
         routes.iter().zip(attachments).filter(|(route, _)| !(lacks_format_9 && is_http(route)))
     {
-        listeners.clear();
         for attachment in attachments {
             let gateway = &gateways[attachment.gateway];
-            let attached = attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]);
-            listeners
-                .extend(attached.filter_map(|own| Some((gateway.ports.get(&own.port())?.node_port, own))));
+            for listener in attachment.listeners.iter().flatten().map(|index| &gateway.listeners[*index]) {
+                if let Some(port) =
+                    gateway.ports.get(&listener.port()).filter(|_| listener.failure().is_none())
+                {
+                    named_hosts.add(route, port.node_port, &listener.spec.hostname);
+                }
+            }
         }
-        named_hosts.add(route, &listeners);
     }
     named_hosts
 }

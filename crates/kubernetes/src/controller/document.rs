@@ -175,6 +175,10 @@ impl<'a> DocumentSync<'a> {
         (self.has_read_part, self.has_relieved_instances) = (false, false);
         for _ in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
+            if part.has_excess_copies && self.gateway.rejections.active.served_entries.is_none() {
+                self.rejections_at_limit().await?;
+                continue;
+            }
             let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
             let limit = if has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
             if (!has_format_8 && rejections.record_format_8_entries(&part.document))

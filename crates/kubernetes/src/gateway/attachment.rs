@@ -7,10 +7,11 @@ use std::{
 };
 
 use super::{
-    copies::{OBJECT_ROUTES_MAX, matches_of},
+    copies::{CopyLimits, ListenerIndex, NAMESPACE_ROUTES_MAX, OBJECT_ROUTES_MAX, matches_of},
+    denials::DenialCause,
     hostnames::{covers, intersect, specificity},
     http::has_shared_policies,
-    instance::GatewayInstance,
+    instance::{AbsentListener, GatewayInstance},
     listeners::ResolvedListener,
     matches::has_expression,
     references::admits_namespace,
@@ -23,7 +24,7 @@ use crate::{
         object::Object,
         routes::Route,
     },
-    status::Failure,
+    status::{Failure, Feedback, Warning},
 };
 
 /// Limits the combinations of host, match and backend of one route, so that one object cannot fill the gateway document. The limit
@@ -46,8 +47,7 @@ pub(super) struct DeniedHostname<'a> {
     /// The index of a listener that may receive the route's requests.
     pub receiver: usize,
     pub hostname: &'a str,
-    /// Whether the listener is absent. Otherwise the listener works, and the route is too large.
-    pub is_absent: bool,
+    pub cause: DenialCause,
 }
 
 impl Attachment<'_> {
@@ -81,6 +81,7 @@ impl<'a> ParentIndex<'a> {
         builder: &PartBuilder<'_>,
         gateways: &mut [GatewayInstance<'a>],
         quota: &mut RouteQuota<'a>,
+        copies: &mut CopyLimits<'_>,
         route: &'a Object<Route>,
     ) -> Vec<Attachment<'a>> {
         let mut attachments = Vec::new();
@@ -94,7 +95,7 @@ impl<'a> ParentIndex<'a> {
             selected.extend(listeners.iter().flatten().map(|listener| (gateway, *listener)));
             attachments.push(Attachment { parent, gateway, listeners, denied_hostnames: Vec::new() });
         }
-        let admission = admit(builder, gateways, quota, route, &selected);
+        let admission = admit(builder, gateways, quota, copies, route, &selected);
         let is_protected = route.spec.rules.iter().any(|rule| has_shared_policies(route, rule));
         for attachment in &mut attachments {
             let gateway = &mut gateways[attachment.gateway];
@@ -113,7 +114,7 @@ impl<'a> ParentIndex<'a> {
             denied.extend(unserved.into_iter().map(|receiver| DeniedHostname {
                 receiver,
                 hostname: &gateway.listeners[receiver].spec.hostname,
-                is_absent: false,
+                cause: DenialCause::Route,
             }));
             for own in &denied {
                 let port = gateway.listeners[own.receiver].port();
@@ -135,20 +136,54 @@ impl<'a> ParentIndex<'a> {
     }
 }
 
+/// Detaches the routes of each namespace from the listeners that exceed the limits on `copies`. `attachments` has those of each of the `routes`.
+pub(super) fn detach_excess(
+    routes: &[&Object<Route>],
+    attachments: &mut [Vec<Attachment<'_>>],
+    gateways: &[GatewayInstance<'_>],
+    copies: &mut CopyLimits<'_>,
+    feedback: &mut Feedback,
+) {
+    let listeners = attachments.iter().map(|of_route| {
+        of_route.iter().flat_map(|own| own.listeners.iter().flatten().map(|index| (own.gateway, *index)))
+    });
+    let excess = copies.excess_listeners(routes.iter().copied().zip(listeners), gateways);
+    if excess.is_empty() {
+        return;
+    }
+    let message = format!(
+        "the route is not served on all of its listeners, because its namespace would have more than {NAMESPACE_ROUTES_MAX} combinations \
+         of listener, host and path, or one of its routes more than {OBJECT_ROUTES_MAX}; select listeners with `sectionName`, or use fewer paths"
+    );
+    for (route, attachments) in routes.iter().zip(attachments) {
+        let mut is_detached = false;
+        for attachment in attachments {
+            let Ok(listeners) = &mut attachment.listeners else { continue };
+            let is_excess =
+                |listener: &mut usize| excess.contains(&(route.namespace(), (attachment.gateway, *listener)));
+            is_detached |= listeners.extract_if(.., is_excess).count() > 0;
+            if listeners.is_empty() {
+                attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
+            }
+        }
+        let warning = || Warning { object: route.id.clone(), reason: "Denied", message: message.clone() };
+        feedback.warnings.extend(is_detached.then(warning));
+    }
+}
+
 /// Returns the message for the owner of a route that is too large for its `selected` listeners.
 fn admit<'a>(
     builder: &PartBuilder<'_>,
     gateways: &[GatewayInstance<'a>],
     quota: &mut RouteQuota<'a>,
+    copies: &mut CopyLimits<'_>,
     route: &'a Object<Route>,
-    selected: &BTreeSet<(usize, usize)>,
+    selected: &BTreeSet<ListenerIndex>,
 ) -> Result<(), String> {
-    let (mut all_hosts, mut hosts_max) = (0, 0);
-    for &(gateway, listener) in selected {
-        let hosts =
-            intersect(&gateways[gateway].listeners[listener].spec.hostname, &route.spec.hostnames).len();
-        (all_hosts, hosts_max) = (all_hosts + hosts, hosts_max.max(hosts));
-    }
+    let hostnames =
+        selected.iter().map(|&(gateway, listener)| &gateways[gateway].listeners[listener].spec.hostname);
+    let hosts_max =
+        hostnames.map(|name| intersect(name, &route.spec.hostnames).len()).max().unwrap_or_default();
     let rules = &route.spec.rules;
     let per_host: usize =
         rules.iter().map(|rule| rule.matches.len().max(1) * rule.backend_refs.len().max(1)).sum();
@@ -157,16 +192,15 @@ fn admit<'a>(
             "the route has more than {COMBINATIONS_MAX} combinations of host, match and backend on one listener; use wildcards or fewer matches"
         ));
     }
-    let matches = matches_of(&route.spec);
-    if all_hosts * matches > OBJECT_ROUTES_MAX {
+    if !copies.admits(route, selected, gateways) {
         return Err(format!(
             "the route has more than {OBJECT_ROUTES_MAX} combinations of listener, host and match; use fewer parents, hosts or matches"
         ));
     }
-    quota.admit(route, hosts_max * matches, builder.rejections)
+    quota.admit(route, hosts_max * matches_of(&route.spec), builder.rejections)
 }
 
-/// Returns the absent listeners of `parent` whose requests may reach other routes of the namespace of `route`. `is_served` receives the
+/// Returns the absent listeners of `parent` whose requests may reach the Services of `route` through other routes. `is_served` receives the
 /// index of a listener, and returns whether `route` itself is attached to that listener.
 fn exposed_hostnames<'a>(
     snapshot: &Snapshot,
@@ -176,30 +210,27 @@ fn exposed_hostnames<'a>(
     is_served: impl Fn(usize) -> bool,
 ) -> Vec<DeniedHostname<'a>> {
     let owner = parent.target(Kind::Gateway, route.namespace());
-    let is_selected = |(id, spec): &&(&ObjectId, &Listener)| {
-        owner.as_ref() == Some(*id)
-            && parent.selects(spec)
-            && !intersect(&spec.hostname, &route.spec.hostnames).is_empty()
+    let is_selected = |absent: &&AbsentListener<'_>| {
+        owner.as_ref() == Some(absent.owner)
+            && parent.selects(absent.spec)
+            && !intersect(&absent.spec.hostname, &route.spec.hostnames).is_empty()
     };
-    let expose = |&(_, absent): &(&ObjectId, &'a Listener)| {
+    let admits = |owner, spec: &Listener| {
+        admits_namespace(snapshot, &spec.allowed_routes.namespaces, owner, route.namespace())
+    };
+    let expose = |absent: &AbsentListener<'a>| {
+        let hostname = absent.spec.hostname.as_str();
         let wider = gateway.listeners.iter().enumerate().filter(|(_, other)| {
-            other.spec.port == absent.port
+            other.spec.port == absent.spec.port
                 && other.failure().is_none()
                 && other.route_kinds.iter().any(|kind| matches!(kind, Kind::HttpRoute | Kind::GrpcRoute))
-                && covers(&other.spec.hostname, &absent.hostname)
+                && covers(&other.spec.hostname, hostname)
         });
         let (receiver, listener) = wider.max_by_key(|(_, other)| specificity(&other.spec.hostname))?;
-        let is_admitted = admits_namespace(
-            snapshot,
-            &listener.spec.allowed_routes.namespaces,
-            listener.owner,
-            route.namespace(),
-        );
-        (is_admitted && !is_served(receiver)).then_some(DeniedHostname {
-            receiver,
-            hostname: &absent.hostname,
-            is_absent: true,
-        })
+        let would_serve =
+            absent.is_entitled && listener.spec.hostname != hostname && admits(absent.owner, absent.spec);
+        let cause = if would_serve { DenialCause::ListenerOutage } else { DenialCause::UnusableListener };
+        (!is_served(receiver)).then_some(DeniedHostname { receiver, hostname, cause })
     };
     gateway.absent_listeners.iter().filter(is_selected).filter_map(expose).collect()
 }

@@ -37,8 +37,18 @@ pub(super) struct Denial {
     beginnings: Vec<String>,
     /// Whether every request whose path has one of the `beginnings` is denied.
     is_unconditional: bool,
-    /// Whether the host belongs to a listener that is not served. If that listener worked, no wider listener would receive these requests.
-    pub is_of_absent_listener: bool,
+    pub cause: DenialCause,
+}
+
+/// The reason why a protected rule is not served.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum DenialCause {
+    /// The rule is invalid, or its route is too large.
+    Route,
+    /// The route's listener is not served. If that listener worked, no other listener would receive the denied requests.
+    ListenerOutage,
+    /// The route's listener could not serve the route even if it worked, so the requests belong to another listener.
+    UnusableListener,
 }
 
 /// Returns a route that responds with 500 to the requests of `route`.
@@ -71,7 +81,7 @@ impl Denial {
         let is_unconditional =
             texts.is_some() && methods.is_empty() && headers.is_empty() && query.is_empty();
         let beginnings = texts.unwrap_or_else(|| vec![beginning_of(&conditions)]);
-        Self { response, rank, beginnings, is_unconditional, is_of_absent_listener: false }
+        Self { response, rank, beginnings, is_unconditional, cause: DenialCause::Route }
     }
 
     /// Returns whether a route for the same or a wider host may receive some of the denied requests. `beginning` is that of the route.
@@ -112,31 +122,30 @@ pub(super) fn apply(
     let routes = builder.owned_routes();
     let is_merged = builder.settings.merge_namespaces;
     let mut namespaces = HashMap::<_, HashSet<_>>::new();
-    for (namespace, route) in
-        routes.iter().filter(|_| !is_merged).filter_map(|own| own.namespace().zip(Some(&own.spec)))
-    {
+    for (namespace, route) in routes.iter().filter_map(|own| own.namespace().zip(Some(&own.spec))) {
         namespaces
             .entry((&route.listeners, host_of(route).trim_start_matches('*')))
             .or_default()
             .insert(namespace);
     }
 
-    let mut absent_counts = HashMap::<_, usize>::new();
-    for (owner, denial) in denials.iter().filter(|(_, denial)| denial.is_of_absent_listener) {
-        *absent_counts.entry((owner.namespace(), &denial.response.listeners)).or_default() += 1;
+    let mut outage_counts = HashMap::<_, usize>::new();
+    for (owner, denial) in denials.iter().filter(|(_, denial)| denial.cause == DenialCause::ListenerOutage) {
+        *outage_counts.entry((owner.namespace(), &denial.response.listeners)).or_default() += 1;
     }
     let mut by_place = HashMap::<_, Vec<_>>::new();
-    for &(owner, denial @ Denial { response, .. }) in denials {
+    for &(owner, denial @ Denial { response, cause, .. }) in denials {
         let places = || covering_names(host_of(response)).map(|host| (&response.listeners, host));
         let mut neighbours = places().filter_map(|place| namespaces.get(&place)).flatten();
         builder.set_owner(owner);
+        // Merged namespaces share the hosts of their listeners, but a route whose listener is absent has no part in those.
+        let namespace = (!is_merged || *cause != DenialCause::Route).then(|| owner.namespace());
         // A wildcard route cannot exclude that many denials, and would respond with 500 on all of its hosts.
-        let is_one_of_many = denial.is_of_absent_listener
-            && absent_counts[&(owner.namespace(), &response.listeners)] > EXCLUSIONS_MAX;
-        if !is_one_of_many && neighbours.any(|namespace| *namespace != owner.namespace())
+        let is_one_of_many = *cause == DenialCause::ListenerOutage
+            && outage_counts[&(owner.namespace(), &response.listeners)] > EXCLUSIONS_MAX;
+        if !is_one_of_many && namespace.is_some_and(|own| neighbours.any(|other| *other != own))
             || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added))
         {
-            let namespace = (!is_merged).then(|| owner.namespace());
             places().for_each(|place| by_place.entry((namespace, place)).or_default().push(denial));
         }
     }
@@ -144,8 +153,7 @@ pub(super) fn apply(
     let mut fully_denied = BTreeSet::new();
     for (index, route) in routes.iter().enumerate().filter(|(_, own)| own.spec.respond.is_none()) {
         let place = (&route.spec.listeners, host_of(&route.spec).trim_start_matches('*'));
-        let related =
-            BTreeSet::from_iter(namespaces_of(route).map(|namespace| (!is_merged).then_some(namespace)));
+        let related = BTreeSet::from_iter(namespaces_of(route).map(Some).chain([None]));
         let candidates =
             related.into_iter().filter_map(|namespace| by_place.get(&(namespace, place))).flatten();
         let mut conditions = route.spec.r#match.clone().unwrap_or_default();

@@ -8,7 +8,7 @@ use super::{
     denials::Denial,
     external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
     listeners::ResolvedListener,
-    matches::{covering_match, translate_match, widen},
+    matches::{covering_match, is_catch_all, translate_match, widen},
     named_hosts::NamedHosts,
     overrides::SharedExpression,
     ports::Port,
@@ -76,10 +76,11 @@ pub(super) fn add_routes<'a>(
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
                 let action = RouteSpec { name: Some(name), ..action.clone() };
+                let tiers = named_hosts.tiers_of(route, port.node_port, host);
                 let placement = Placement {
                     port,
                     host,
-                    tier: named_hosts.tier_of(route, port.node_port, host),
+                    tier: if is_catch_all(source) { tiers.catch_all } else { tiers.others },
                     shared_hosts,
                     is_protected: has_shared_policies(route, rule),
                 };
@@ -106,7 +107,7 @@ pub(super) fn deny_protected_rules<'a>(
     for host in port.route_hosts(denied.hostname, &route.spec.hostnames) {
         let name = entry_name(&label, &(&route.id, &port.listener_name, host));
         let mut denial = denial(port, host, name, conditions.clone(), (tier, PathRank::Exact));
-        denial.is_of_absent_listener = denied.is_absent;
+        denial.cause = denied.cause;
         adjustments.denials.push(denial);
     }
 }

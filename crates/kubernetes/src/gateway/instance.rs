@@ -29,14 +29,23 @@ use crate::{
 /// The certificate that a Gateway presents to backends, if the Gateway has one.
 pub(super) type ClientCertificate = Result<Option<Credential>, Failure>;
 
+const NOT_ALLOWED: &str = "NotAllowed";
+
+/// A declared listener that does not hold its host name. Another listener may receive its requests.
+pub(super) struct AbsentListener<'a> {
+    /// The Gateway or ListenerSet that declares the listener.
+    pub owner: &'a ObjectId,
+    pub spec: &'a Listener,
+    /// Is false if the listener has lost a conflict, or if the Gateway does not allow its ListenerSet.
+    pub is_entitled: bool,
+}
+
 pub(super) struct GatewayInstance<'a> {
     pub object: &'a Object<Gateway>,
     /// The ListenerSets that name this Gateway, each with the reason why it may not attach.
     pub listener_sets: Vec<(&'a Object<ListenerSet>, Option<Failure>)>,
     pub listeners: Vec<ResolvedListener<'a>>,
-    /// The declared listeners that do not hold their host name, each after its Gateway or ListenerSet. Another listener may
-    /// receive their requests.
-    pub absent_listeners: Vec<(&'a ObjectId, &'a Listener)>,
+    pub absent_listeners: Vec<AbsentListener<'a>>,
     pub ports: BTreeMap<GatewayPort, Port<'a>>,
     pub client_certificate: ClientCertificate,
     refusal: Option<Failure>,
@@ -55,7 +64,7 @@ impl<'a> GatewayInstance<'a> {
         let check_set = |set: &Object<ListenerSet>| {
             if filter.from.is_none() || !admits_namespace(snapshot, filter, &object.id, set.namespace()) {
                 return Some(Failure::new(
-                    "NotAllowed",
+                    NOT_ALLOWED,
                     format!("`allowedListeners` of {} does not include this namespace", object.id),
                 ));
             }
@@ -77,10 +86,17 @@ impl<'a> GatewayInstance<'a> {
                 .filter(|(_, refusal)| refusal.is_none())
                 .map(|&(set, _)| (&set.id, &set.spec.listeners)),
         );
-        let refused_sets = listener_sets.iter().filter(|(_, refusal)| refusal.is_some());
-        let absent_listeners = refused_sets
-            .flat_map(|&(set, _)| set.spec.listeners.iter().map(|spec| (&set.id, spec)))
-            .collect();
+        let mut absent_listeners = Vec::new();
+        for (set, refusal) in
+            listener_sets.iter().filter_map(|(set, refusal)| Some((*set, refusal.as_ref()?)))
+        {
+            let is_entitled = refusal.reason != NOT_ALLOWED;
+            absent_listeners.extend(set.spec.listeners.iter().map(|spec| AbsentListener {
+                owner: &set.id,
+                spec,
+                is_entitled,
+            }));
+        }
         builder.set_owner(object);
         let client_certificate = resolve_client_certificate(builder, object);
         let mut gateway = Self {
@@ -118,7 +134,8 @@ impl<'a> GatewayInstance<'a> {
                 let is_reserved =
                     |port: &Port<'_>| hostname.is_some() && port.hostnames.last() == hostname.as_ref();
                 if !gateway.ports.get(&listener.port()).is_some_and(is_reserved) {
-                    gateway.absent_listeners.push((owner, spec));
+                    let is_entitled = listener.conflict.is_none();
+                    gateway.absent_listeners.push(AbsentListener { owner, spec, is_entitled });
                 }
                 gateway.listeners.push(listener);
             }

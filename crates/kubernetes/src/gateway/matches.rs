@@ -21,6 +21,23 @@ pub(super) fn has_expression(route: &Route) -> bool {
     })
 }
 
+/// Returns whether a match accepts every request.
+pub(super) fn is_catch_all(Match { path, method, headers, query_params }: &Match) -> bool {
+    matches!((&*path.r#type, &*path.value), ("" | "PathPrefix", "" | "/"))
+        && method.is_none()
+        && headers.is_empty()
+        && query_params.is_empty()
+}
+
+pub(super) fn has_catch_all(route: &Route) -> bool {
+    route.rules.iter().any(|rule| rule.matches.is_empty() || rule.matches.iter().any(is_catch_all))
+}
+
+/// Returns whether the route has a match that accepts only some requests.
+pub(super) fn has_selective_match(route: &Route) -> bool {
+    !route.rules.iter().flat_map(|rule| &rule.matches).all(is_catch_all)
+}
+
 /// Returns one small match that accepts at least the requests of all `rules`, or `None` if there is no rule.
 pub(super) fn covering_match<'a>(rules: impl Iterator<Item = &'a Rule>) -> Option<MatchSpec> {
     const SEGMENTS_MAX: usize = 16;

@@ -11,11 +11,7 @@ use std::{
     sync::LazyLock,
 };
 
-use gogate_config::{
-    document::ValueRegex,
-    path_regex,
-    spec::{Map, MatchSpec},
-};
+use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
 
 use super::{
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
@@ -23,7 +19,10 @@ use super::{
     precedence::PathRank,
 };
 use crate::{
-    part::{Tier, values::normalize_path},
+    part::{
+        Tier,
+        values::{covers_conditions, normalize_path},
+    },
     resources::{
         object::Object,
         routes::{Match, Route},
@@ -164,7 +163,7 @@ impl<'a> SharedHost<'a> {
                 .leading_expressions
                 .get_or_init(find_expressions)
                 .iter()
-                .any(|wide| includes(wide, conditions))
+                .any(|wide| wide.path_regex == conditions.path_regex && covers_conditions(wide, conditions))
     }
 
     fn find_claims(&self) -> Vec<Claim<'a>> {
@@ -207,19 +206,6 @@ fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec
         let (conditions, rank) = translate_match(source).ok()?;
         has_valid_regexes(&conditions).then_some((source.path.value.as_str(), conditions, rank))
     })
-}
-
-/// Returns whether `narrow` has the expression and all conditions of `wide`.
-fn includes(wide: &MatchSpec, narrow: &MatchSpec) -> bool {
-    fn is_subset<T: PartialEq>(some: &Map<T>, all: &Map<T>) -> bool {
-        some.iter().all(|(name, value)| all.get(name) == Some(value))
-    }
-    wide.path_regex == narrow.path_regex
-        && (wide.methods.is_empty() || wide.methods == narrow.methods)
-        && is_subset(&wide.headers, &narrow.headers)
-        && is_subset(&wide.headers_regex, &narrow.headers_regex)
-        && is_subset(&wide.query, &narrow.query)
-        && is_subset(&wide.query_regex, &narrow.query_regex)
 }
 
 impl Claim<'_> {

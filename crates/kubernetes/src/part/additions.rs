@@ -16,14 +16,13 @@ use std::{
 use serde_json::Value;
 
 use super::{
-    further_routes::route_indexes_by_owner,
+    further_routes::{Listeners, listeners_with_copies, route_indexes_by_owner},
     gateway_growth::{GatewayGrowth, ListenerGrowth, gateway_growth},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_secret, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
     output::Part,
     overdrafts::{OVERDRAFT_BYTES_MAX, Overdrafts},
     postponed_routes::{is_acme_challenge, is_protected},
-    recent_entries::RecentEntries,
     rejections::{ListenerRestriction, Rejections},
     served::{Growth, ServedEntries, listener_entries_by_owner},
     server_names::{ServerNameGrowth, server_name_growth},
@@ -50,6 +49,8 @@ enum Addition<'a> {
     Object,
     /// The new hosts and paths of an object, as indexes of the part's routes, with everything else that the object adds.
     Routes(Vec<usize>),
+    /// Like `Routes`, if some of the routes are copies for these new listeners, which wait in their place.
+    Copies(Listeners<'a>),
     /// The stored secret with a further certificate of a served object, or a deferred secret.
     Secret(&'a str),
     /// A stored secret that is much larger than the one that it replaces, or a large new file of passwords or CA certificates.
@@ -126,7 +127,6 @@ struct Comparison<'a, 's> {
     /// The JSON of `part`.
     document: &'s Value,
     served: &'s ServedEntries,
-    recent: &'s RecentEntries,
     rejections: &'s Rejections,
 }
 
@@ -137,6 +137,7 @@ impl<'a> Comparison<'a, '_> {
         mut server_names: HashMap<&Owner, ServerNameGrowth<'a>>,
         mut gateways: BTreeMap<&'a Owner, GatewayGrowth<'a>>,
     ) -> (Additions<'a>, BTreeMap<&'a str, NamespaceGrowth<'a>>) {
+        let recent = &self.rejections.active.recent_entries;
         let mut sizes = sizes_by_owner(self.part, self.document);
         let new_gateways = gateways.extract_if(.., |_, gateway| gateway.is_new);
         sizes.extend(new_gateways.map(|(owner, gateway)| (owner, Size::of_bytes(gateway.bytes))));
@@ -157,7 +158,7 @@ impl<'a> Comparison<'a, '_> {
             let routes = Vec::from_iter(indexes.iter().map(|index| self.route(*index)));
             let entries = listener_entries.remove(owner).unwrap_or_default();
             let held_bytes =
-                self.recent.held_bytes_of_routes(&routes, self.served) + self.recent.held_bytes_of(&entries);
+                recent.held_bytes_of_routes(&routes, self.served) + recent.held_bytes_of(&entries);
             let added_bytes = added_bytes + names.urgent_bytes;
             let of_names = names.postponable.iter();
             let name_additions = of_names.map(|&(host, bytes)| {
@@ -171,7 +172,7 @@ impl<'a> Comparison<'a, '_> {
             let is_new = growth == Growth::New && held_bytes == 0;
             if is_new
                 && !indexes.iter().any(|index| self.may_be_needed(*index))
-                && !entries.iter().any(|id| self.recent.contains(id))
+                && !entries.iter().any(|id| recent.contains(id))
             {
                 additions.insert((owner, Addition::Object), memory_of_entries(size));
                 continue;
@@ -185,7 +186,13 @@ impl<'a> Comparison<'a, '_> {
                     let of_names: usize = name_additions.map(|(_, memory)| memory).sum();
                     memory_of_entries(Size::of_bytes(added_bytes)) + of_names
                 };
-                additions.insert((owner, Addition::Routes(further)), memory);
+                let listeners = listeners_with_copies(self.part, self.document, self.served, &further);
+                let addition = if listeners.is_empty() {
+                    Addition::Routes(further)
+                } else {
+                    Addition::Copies(listeners)
+                };
+                additions.insert((owner, addition), memory);
                 continue;
             }
             additions.extend(name_additions);
@@ -211,7 +218,7 @@ impl<'a> Comparison<'a, '_> {
     /// Returns whether a route of a new object was served recently, or whether a served host may depend on that route.
     fn may_be_needed(&self, index: usize) -> bool {
         let route = &self.part.routes[index];
-        self.recent.has_match_of(self.route(index))
+        self.rejections.active.recent_entries.has_match_of(self.route(index))
             || is_acme_challenge(&route.spec)
             || is_protected(&self.part.document, route)
     }
@@ -250,9 +257,8 @@ impl Rejections {
         let recent = &self.active.recent_entries;
         let gateways = gateway_growth(part, &document, served, recent);
         let occupied = overdrafts.measure_namespaces(part, &document, served, recent, &gateways);
-        let (mut additions, namespaces) =
-            Comparison { part, document: &document, served, recent, rejections: self }
-                .growth(server_name_growth(part, &document, served, &self.active), gateways);
+        let (mut additions, namespaces) = Comparison { part, document: &document, served, rejections: self }
+            .growth(server_name_growth(part, &document, served, &self.active), gateways);
         budget.hold(self.held_memory());
         self.add_secrets(part, &mut additions, &mut budget);
         let is_small = |name: &str| namespaces.get(name).is_none_or(NamespaceGrowth::is_small);
@@ -279,7 +285,9 @@ impl Rejections {
         };
         // Growth that is rejected in any case must not keep out the additions of others. The urgent growth of a namespace is complete
         // only when none of its further routes can be postponed.
-        let further_routes = additions.keys().filter(|(_, addition)| matches!(addition, Addition::Routes(_)));
+        let further_routes = additions
+            .keys()
+            .filter(|(_, addition)| matches!(addition, Addition::Routes(_) | Addition::Copies(_)));
         let incomplete = further_routes.map(|(owner, _)| &*owner.id.name.namespace).collect();
         if reject_beyond_overdrafts(self, &incomplete) {
             return Some(budget);
@@ -370,6 +378,7 @@ impl Rejections {
                 self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index]));
                 true
             }
+            Addition::Copies(listeners) => self.postpone_listeners(&listeners),
             Addition::Secret(name) | Addition::LargerSecret(name) => self.postpone_secret(name),
             Addition::ServerName(host) => self.postpone_server_name(host),
             Addition::Listener(listener) => listener.restrict(self),

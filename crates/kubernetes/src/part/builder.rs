@@ -113,6 +113,10 @@ impl<'a> PartBuilder<'a> {
         self.part.gateway_listeners.insert(Owner::of(gateway), names);
     }
 
+    pub fn record_excess_copies(&mut self) {
+        self.part.has_excess_copies = true;
+    }
+
     /// Records that the current owner, which is a Gateway or a ListenerSet, has a listener for `hostname`.
     pub fn record_gateway_hostname(&mut self, listener: &str, hostname: &str) {
         let hostnames = self.part.gateway_hostnames.entry(listener.to_owned()).or_default();

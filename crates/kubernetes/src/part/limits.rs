@@ -14,6 +14,7 @@ use super::{
     rejections::{ListenerRestriction, Rejections},
     served::{Growth, ServedEntries},
     size::{SMALL_NAMESPACE_MAX, Size, sizes_by_owner},
+    tiers::owners_below_many_routes,
 };
 use crate::resources::{
     Kind,
@@ -217,9 +218,14 @@ impl Rejections {
             .collect();
         let excess = excess_objects(&claims, limit.without(shared));
         let gateways = self.gateways_of_large_namespaces(part, document, &sizes);
-        if excess.iter().any(|index| claims[*index].growth.is_served()) && self.reject_new_gateways(&gateways)
-        {
-            return true;
+        if excess.iter().any(|index| claims[*index].growth.is_served()) {
+            let new =
+                owners_below_many_routes(part).into_iter().filter(|owner| growth_of(owner) == Growth::New);
+            if new.fold(false, |has_progress, owner| self.record_oversized(owner) | has_progress)
+                || self.reject_new_gateways(&gateways)
+            {
+                return true;
+            }
         }
         let displaces_unchanged = excess.iter().any(|index| claims[*index].growth == Growth::None);
         if excess.iter().all(|index| claims[*index].growth.is_served())

@@ -37,6 +37,8 @@ pub struct Part {
     pub(crate) gateway_hostnames: BTreeMap<String, BTreeMap<String, Arc<Owner>>>,
     /// The 404 routes that `routes` lacks, because the route of an object has the same match.
     pub(crate) shadowed_fallbacks: Vec<Arc<OwnedRoute>>,
+    /// Whether an object or a namespace has too many routes for all of its listeners. The choice of listeners then depends on the active part.
+    pub(crate) has_excess_copies: bool,
 }
 
 impl Part {

@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::served::{EntryId, ServedEntries, labels_of, match_of};
+use super::served::{EntryId, ServedEntries, bytes_of_route, labels_of, match_of};
 
 /// For this time after an entry is removed, the objects that wait for memory may not use the memory of that entry.
 pub(crate) const HOLD_TIME: Duration = Duration::from_secs(600);
@@ -87,8 +87,7 @@ impl RecentEntries {
             previous.is_some_and(|id| !own.contains(id) && self.held_bytes.contains_key(id))
                 && !served.has_match_of(route)
         };
-        let renamed_bytes: usize =
-            routes.iter().filter(is_renamed).map(|route| route.to_string().len()).sum();
+        let renamed_bytes: usize = routes.iter().filter(is_renamed).map(|route| bytes_of_route(route)).sum();
         self.held_bytes_of(&own) + renamed_bytes
     }
 

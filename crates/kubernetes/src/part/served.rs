@@ -7,9 +7,13 @@ use std::{
     hash::Hash,
 };
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::output::{Part, ServerNameClaim};
+use super::{
+    names::namespace_of_entry,
+    output::{Part, ServerNameClaim},
+    postponed_routes::wider_hosts,
+};
 use crate::resources::object::Owner;
 
 /// The gateway stores an entry with about this many bytes more than its JSON has, most of them for the name of the part.
@@ -55,10 +59,13 @@ pub(crate) struct ServedEntries {
     /// The label and the size of each route, by the route's listeners and match.
     pub(super) matches: HashMap<String, (EntryId, usize)>,
     server_names: HashSet<String>,
-    hosts_by_listener: HashMap<String, HashSet<String>>,
+    /// The namespaces that have routes for each host pattern, by listener.
+    hosts_by_listener: HashMap<String, NamespacesByHost>,
     /// Each `path_regex` with its host, which is empty for a route without a host.
     expressions: HashSet<(String, String)>,
 }
+
+type NamespacesByHost = HashMap<String, HashSet<String>>;
 
 /// The active routes that have the same label, and therefore the same object.
 #[derive(Default)]
@@ -79,7 +86,7 @@ impl ServedEntries {
         let (mut routes_by_label, mut matches) = (HashMap::<_, LabelledRoutes>::new(), HashMap::new());
         for route in items(&active["routes"]) {
             let Some(label) = label_of(route) else { continue };
-            matches.insert(match_of(route), (label.clone(), route.to_string().len()));
+            matches.insert(match_of(route), (label.clone(), bytes_of_route(route)));
             let routes = routes_by_label.entry(label).or_default();
             routes.count += 1;
             routes.forwarding_count += usize::from(has_service(route));
@@ -101,7 +108,25 @@ impl ServedEntries {
 
     /// Returns the host patterns of a listener's routes. The routes that respond with 404 do not count.
     pub(super) fn hosts_of_listener(&self, listener: &str) -> impl Iterator<Item = &str> {
-        self.hosts_by_listener.get(listener).into_iter().flatten().map(String::as_str)
+        self.hosts_by_listener.get(listener).into_iter().flatten().map(|(host, _)| host.as_str())
+    }
+
+    /// Returns those of a listener's host patterns for which `namespace` has routes.
+    pub fn hosts_of_namespace(&self, listener: &str, namespace: &str) -> impl Iterator<Item = &str> {
+        let all = self.hosts_by_listener.get(listener).into_iter().flatten();
+        all.filter(move |(_, namespaces)| namespaces.contains(namespace)).map(|(host, _)| host.as_str())
+    }
+
+    /// Returns whether the active part isolates `hostname` on a listener, with a server name or with a route that accepts all requests.
+    pub(super) fn isolates(&self, listener: &str, hostname: &str) -> bool {
+        let id = EntryId::ServerName { listener: listener.to_owned(), name: hostname.to_owned() };
+        self.bytes.contains_key(&id)
+            || self.matches.contains_key(&match_at_host(&json!({ "listeners": [listener] }), hostname))
+    }
+
+    /// Returns whether an active route differs from `route` only in having a wider host pattern.
+    pub(super) fn has_wider_match_of(&self, route: &Value) -> bool {
+        wider_hosts(host_of(route)).any(|wider| self.matches.contains_key(&match_at_host(route, &wider)))
     }
 
     /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
@@ -160,7 +185,7 @@ impl ServedEntries {
             if let Some(owner) =
                 own.owner.as_deref().filter(|_| has_service(route) && self.has_match_of(route))
             {
-                *matched.entry(owner).or_default() += route.to_string().len();
+                *matched.entry(owner).or_default() += bytes_of_route(route);
             }
         }
         for (owner, bytes) in matched {
@@ -218,11 +243,15 @@ fn listener_bytes(name: &str, listener: &Value) -> Vec<(EntryId, usize)> {
     sizes
 }
 
-fn hosts_by_listener(document: &Value) -> HashMap<String, HashSet<String>> {
-    let mut by_listener = HashMap::<_, HashSet<_>>::new();
+fn hosts_by_listener(document: &Value) -> HashMap<String, NamespacesByHost> {
+    let mut by_listener = HashMap::<_, NamespacesByHost>::new();
     for route in items(&document["routes"]).filter(|route| route["respond"]["status"] != 404) {
         for listener in items(&route["listeners"]).filter_map(Value::as_str) {
-            by_listener.entry(listener.to_owned()).or_default().insert(host_of(route).to_owned());
+            let namespaces =
+                by_listener.entry(listener.to_owned()).or_default().entry(host_of(route).to_owned());
+            namespaces
+                .or_default()
+                .extend(route["name"].as_str().map(|name| namespace_of_entry(name).to_owned()));
         }
     }
     by_listener
@@ -240,8 +269,23 @@ fn host_of(route: &Value) -> &str {
     route["match"]["host"].as_str().unwrap_or_default()
 }
 
+/// Returns the listeners and the match of a route, without `path_rank`, which the routes of other teams can change.
 pub(super) fn match_of(route: &Value) -> String {
-    format!("{}{}", route["listeners"], route["match"])
+    match_at_host(route, host_of(route))
+}
+
+/// Returns the [`match_of`] a route that differs from `route` only in its host.
+fn match_at_host(route: &Value, host: &str) -> String {
+    let conditions =
+        members(&route["match"]).filter(|(key, _)| !matches!(key.as_str(), "host" | "path_rank"));
+    let conditions: String = conditions.map(|(key, value)| format!(" {key}{value}")).collect();
+    format!("{}{host}{conditions}", route["listeners"])
+}
+
+/// Returns the size of a route without `path_rank`. That key needs no memory, so a change of it does not count as growth.
+pub(super) fn bytes_of_route(route: &Value) -> usize {
+    let rank = route["match"].get("path_rank");
+    route.to_string().len() - rank.map_or(0, |rank| r#","path_rank":"#.len() + rank.to_string().len())
 }
 
 /// Returns the name of a route without the hash. It contains the name of the route's object.
@@ -270,7 +314,7 @@ fn route_bytes<G: Clone + Eq + Hash>(
     let (mut sizes, mut counted) = (HashMap::<G, usize>::new(), HashSet::new());
     for (index, route) in items(&document["routes"]).enumerate() {
         let Some(group) = label_of(route).and_then(|label| group_of(index, label)) else { continue };
-        let mut bytes = route.to_string().len();
+        let mut bytes = bytes_of_route(route);
         for target in items(&route["split"]).chain([route]) {
             let policies = items(&target["policies"]).map(|name| ("policies", name));
             for (section, name) in policies.chain([("services", &target["service"])]) {

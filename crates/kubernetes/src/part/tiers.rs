@@ -1,13 +1,23 @@
 //! Divides the routes of one host into tiers. Every route of a tier precedes all routes of the lower tiers, whatever their paths.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use gogate_config::{path_regex, spec::MatchSpec};
 
-use super::output::{OwnedRoute, Part};
+use super::{
+    output::{OwnedRoute, Part},
+    values::covers_conditions,
+};
+use crate::resources::object::Owner;
 
 /// The number of values of `path_rank` that one tier has.
 const RANKS_PER_TIER: u64 = 20_000;
+
+/// The number of raised routes whose `path_rank` keys have about the size that a small namespace may have.
+const MANY_RAISED_ROUTES: usize = 3000;
 
 /// A group of the routes of one host. The default is the lowest tier, whose routes have their ordinary ranks.
 #[derive(Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,25 +63,13 @@ fn covering_paths(conditions: &MatchSpec) -> Vec<Path> {
     paths
 }
 
-/// Returns the conditions other than the host and the path.
-fn further_conditions(conditions: &MatchSpec) -> MatchSpec {
-    MatchSpec {
-        host: None,
-        path: None,
-        path_prefix: None,
-        path_regex: None,
-        path_rank: None,
-        ..conditions.clone()
-    }
-}
-
 /// Removes the routes all of whose requests a higher tier receives, because the gateway refuses a route that no request reaches.
 pub(crate) fn remove_hidden_routes(part: &mut Part) {
     let mut raised = HashMap::<_, HashMap<Path, Vec<_>>>::new();
     for route in &part.routes {
         if let Some(own) = route.spec.r#match.as_ref().filter(|own| Tier::of(own) > Tier::default()) {
             let of_host = raised.entry((route.spec.listeners.clone(), own.host.clone())).or_default();
-            of_host.entry(path_of(own)).or_default().push((Tier::of(own), further_conditions(own)));
+            of_host.entry(path_of(own)).or_default().push(own.clone());
         }
     }
     if raised.is_empty() {
@@ -82,9 +80,28 @@ pub(crate) fn remove_hidden_routes(part: &mut Part) {
         let Some(of_host) = raised.get(&(route.spec.listeners.clone(), own.host.clone())) else {
             return false;
         };
-        let covering = [MatchSpec::default(), further_conditions(own)];
         let mut others = covering_paths(own).into_iter().filter_map(|path| of_host.get(&path)).flatten();
-        others.any(|(tier, conditions)| *tier > Tier::of(own) && covering.contains(conditions))
+        others.any(|other| Tier::of(other) > Tier::of(own) && covers_conditions(other, own))
     };
     part.routes.retain(|route| !is_hidden(route));
+}
+
+/// Returns the objects that have a route in the lowest tier of hosts with many raised routes. Such an object enlarges all those routes.
+pub(super) fn owners_below_many_routes(part: &Part) -> BTreeSet<&Owner> {
+    let (raised, lowest): (Vec<_>, Vec<_>) = (part.routes.iter().filter(|route| !route.is_fallback()))
+        .partition(|route| route.spec.r#match.as_ref().is_some_and(|own| Tier::of(own) > Tier::default()));
+    let mut counts = HashMap::<_, usize>::new();
+    for route in raised {
+        *counts.entry((&route.spec.listeners, route.host())).or_default() += 1;
+    }
+    let mut totals = HashMap::<&Owner, HashMap<_, usize>>::new();
+    for route in lowest {
+        let place = (&route.spec.listeners, route.host());
+        if let Some((owner, count)) = route.owner.as_deref().zip(counts.get(&place)) {
+            totals.entry(owner).or_default().insert(place, *count);
+        }
+    }
+    let large =
+        totals.into_iter().filter(|(_, by_place)| by_place.values().sum::<usize>() > MANY_RAISED_ROUTES);
+    large.map(|(owner, _)| owner).collect()
 }

@@ -68,6 +68,7 @@ impl PartBuilder<'_> {
             gateway_listeners: _,
             gateway_hostnames: _,
             shadowed_fallbacks: _,
+            has_excess_copies: _,
             secrets,
             referenced,
             assumed_outages,

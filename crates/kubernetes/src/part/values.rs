@@ -63,6 +63,25 @@ pub(crate) fn path_prefix(prefix: &str) -> Result<MatchSpec, String> {
     })
 }
 
+/// Returns whether every request that meets the conditions of `narrow` also meets those of `wide`. Hosts and paths are not compared.
+pub(crate) fn covers_conditions(wide: &MatchSpec, narrow: &MatchSpec) -> bool {
+    let is_subset =
+        |some: &Map<String>, all: &Map<String>| some.iter().all(|(name, value)| all.get(name) == Some(value));
+    // The value `*` requires only the presence of a header or parameter.
+    let covers_values = |wide: &Map<String>, exact: &Map<String>, regexes: &Map<String>| {
+        wide.iter().all(|(name, value)| {
+            exact.get(name) == Some(value)
+                || value == "*" && (exact.contains_key(name) || regexes.contains_key(name))
+        })
+    };
+    (wide.methods.is_empty() || wide.methods == narrow.methods)
+        && covers_values(&wide.headers, &narrow.headers, &narrow.headers_regex)
+        && covers_values(&wide.query, &narrow.query, &narrow.query_regex)
+        && is_subset(&wide.headers_regex, &narrow.headers_regex)
+        && is_subset(&wide.query_regex, &narrow.query_regex)
+        && wide.not.iter().all(|excluded| narrow.not.contains(excluded))
+}
+
 /// Returns the plain text with which every path that `regex` matches begins. The expression may be invalid.
 pub(crate) fn literal_start(regex: &str) -> String {
     let start = path_regex::start(regex);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use gogate_kubernetes::{
     part::Rejections,
     resources::Kind,
+    status::Warning,
     translate::{Translation, Translator},
 };
 use serde_json::{Value, json};
@@ -76,7 +77,7 @@ fn targets<const N: usize>(cluster: &Cluster, urls: [&str; N]) -> [String; N] {
 }
 
 #[test]
-fn a_narrower_listener_does_not_change_which_route_receives_a_request() {
+fn a_narrower_listener_does_not_change_which_named_route_receives_a_request() {
     let open = [
         ("PathPrefix", "/"),
         ("PathPrefix", "/admin/users"),
@@ -84,15 +85,11 @@ fn a_narrower_listener_does_not_change_which_route_receives_a_request() {
         ("RegularExpression", "/.*/export"),
     ];
     let urls = ["/", "/admin", "/admin/users", "/admin/export", "/administrator", "/a/export"];
-    for hostnames in [&["*.shop.test"][..], &[]] {
+    // Of a route without host names, only the catch-all stays behind the named routes.
+    for (hostnames, open) in [(&["*.shop.test"][..], &open[..]), (&[], &open[..1])] {
         let mut cluster = cluster();
-        add_route(
-            &mut cluster,
-            "shop/open",
-            "Gateway",
-            hostnames,
-            &open.map(|(r#type, path)| rule(r#type, path)),
-        );
+        let rules = Vec::from_iter(open.iter().map(|(r#type, path)| rule(r#type, path)));
+        add_route(&mut cluster, "shop/open", "Gateway", hostnames, &rules);
         add_route(&mut cluster, "shop/admin", "Gateway", &["app.shop.test"], &[protected_rule("/admin")]);
         add_route(&mut cluster, "blog/web", "Gateway", &["blog.shop.test"], &[rule("PathPrefix", "/")]);
         for count in [1, 3] {
@@ -114,12 +111,51 @@ fn a_narrower_listener_does_not_change_which_route_receives_a_request() {
 }
 
 #[test]
-fn a_route_without_host_names_has_the_precedence_of_its_only_listener() {
+fn a_route_without_host_names_competes_by_its_paths_whatever_the_other_listeners_are() {
+    let names: [&[&str]; 3] = [&[], &["app.shop.test"], &["*.shop.test"]];
+    let pairs = names.into_iter().flat_map(|own| [(own, names[0]), (names[0], own)]);
+    for (open_names, admin_names) in pairs {
+        let mut cluster = cluster();
+        add_route(&mut cluster, "shop/open", "Gateway", open_names, &[rule("PathPrefix", "/")]);
+        add_route(&mut cluster, "shop/admin", "Gateway", admin_names, &[protected_rule("/admin")]);
+        add_route(&mut cluster, "blog/web", "Gateway", &[], &[rule("PathPrefix", "/blog")]);
+        add_route(&mut cluster, "blog/news", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/news")]);
+        for count in [1, 2] {
+            set_listeners(
+                &mut cluster,
+                &[listener("app", "app.shop.test"), listener("all", "*.shop.test")][..count],
+            );
+            let urls = ["app.shop.test/", "app.shop.test/admin", "app.shop.test/blog", "app.shop.test/news"];
+            assert_eq!(
+                targets(&cluster, urls),
+                ["shop/open", "shop/admin", "blog/web", "blog/news"],
+                "{open_names:?}, {admin_names:?}, {count} listeners"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_section_name_does_not_raise_the_precedence_of_a_route() {
     let mut cluster = cluster();
-    set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
-    add_route(&mut cluster, "shop/api", "Gateway", &[], &[rule("PathPrefix", "/api")]);
-    add_route(&mut cluster, "shop/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
-    assert_eq!(targets(&cluster, ["app.shop.test/", "app.shop.test/api"]), ["shop/web", "shop/api"]);
+    set_listeners(&mut cluster, &[listener("all", "*.shop.test"), listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "blog/web", "Gateway", &[], &[rule("PathPrefix", "/"), protected_rule("/admin")]);
+    let spec = json!({ "parentRefs": [{ "name": "edge", "sectionName": "app" }], "rules": [rule("PathPrefix", "/")] });
+    cluster.add(Kind::HttpRoute, "shop/open", &json!({ "spec": spec }).to_string());
+    assert_eq!(targets(&cluster, ["app.shop.test/", "app.shop.test/admin"]), ["blog/web"; 2]);
+}
+
+#[test]
+fn a_wildcard_route_stays_accepted_if_a_named_route_with_fewer_conditions_hides_it() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("all", "*.shop.test"), listener("app", "app.shop.test")]);
+    let mut wide = rule("PathPrefix", "/api");
+    wide["matches"][0]["method"] = json!("GET");
+    let mut narrow = wide.clone();
+    narrow["matches"][0]["headers"] = json!([{ "name": "canary", "value": "yes" }]);
+    add_route(&mut cluster, "shop/canary", "Gateway", &["*.shop.test"], &[narrow]);
+    add_route(&mut cluster, "blog/api", "Gateway", &["app.shop.test"], &[wide]);
+    assert_eq!(cluster.route_condition("shop/canary", "Accepted"), "True Accepted");
 }
 
 #[test]
@@ -134,6 +170,50 @@ fn a_narrower_listener_does_not_hand_the_host_of_a_tls_route_to_an_older_wildcar
     }
     let entry = only_entry(&cluster.document()["listeners"])["server_names"]["db.shop.test"].to_string();
     assert!(entry.contains("k8s.shop.new."), "{entry}");
+}
+
+/// Adds the ListenerSet `blog/set` with one listener, and `count` routes that each protect one path through that listener.
+fn add_protected_set(cluster: &mut Cluster, listener: &Value, count: usize) {
+    let spec = json!({ "parentRef": { "name": "edge", "namespace": "shop" }, "listeners": [listener] });
+    cluster.add(Kind::ListenerSet, "blog/set", &json!({ "spec": spec }).to_string());
+    for number in 0..count {
+        let parents = json!([{ "kind": "ListenerSet", "name": "set" }]);
+        let spec = json!({ "parentRefs": parents, "hostnames": [listener["hostname"]], "rules": [protected_rule(&format!("/{number}"))] });
+        cluster.add(Kind::HttpRoute, &format!("blog/r{number}"), &json!({ "spec": spec }).to_string());
+    }
+}
+
+#[test]
+fn a_route_on_a_conflicted_listener_does_not_outrank_a_tls_route() {
+    let mut cluster = cluster();
+    let passthrough = json!({ "name": "db", "protocol": "TLS", "port": 443, "hostname": "db.shop.test", "tls": { "mode": "Passthrough" } });
+    set_listeners(&mut cluster, &[passthrough]);
+    let rules = json!([{ "backendRefs": [{ "name": "old", "port": 80 }] }]);
+    let spec = json!({ "parentRefs": [{ "name": "edge" }], "hostnames": ["*.shop.test"], "rules": rules });
+    cluster.add(Kind::TlsRoute, "shop/db", &json!({ "spec": spec }).to_string());
+    add_protected_set(&mut cluster, &listener("db", "db.shop.test"), 1);
+    let entry = only_entry(&cluster.document()["listeners"])["server_names"]["db.shop.test"].to_string();
+    assert!(entry.contains("k8s.shop.old."), "{entry}");
+}
+
+#[test]
+fn a_listener_set_that_could_not_serve_a_host_denies_no_requests_of_another_team() {
+    for (is_merged, is_allowed) in [(false, true), (false, false), (true, true), (true, false)] {
+        let mut cluster = cluster();
+        cluster.settings.merge_namespaces = is_merged;
+        // An allowed ListenerSet loses the conflict with the Gateway's own listener for the host.
+        let own = listener("own", if is_allowed { "app.shop.test" } else { "*.shop.test" });
+        let sets = json!({ "namespaces": { "from": if is_allowed { "All" } else { "Same" } } });
+        let spec = json!({ "gatewayClassName": "gogate", "listeners": [own], "allowedListeners": sets });
+        cluster.add(Kind::Gateway, "shop/edge", &json!({ "spec": spec }).to_string());
+        add_route(&mut cluster, "shop/open", "Gateway", &[], &[rule("PathPrefix", "/")]);
+        add_protected_set(&mut cluster, &listener("app", "app.shop.test"), 65);
+        assert_eq!(
+            targets(&cluster, ["app.shop.test/0"]),
+            ["shop/open"],
+            "merged: {is_merged}, allowed: {is_allowed}"
+        );
+    }
 }
 
 #[test]
@@ -208,17 +288,21 @@ fn a_route_reports_a_narrower_listener_of_its_gateway_that_takes_its_host() {
 
 #[test]
 fn a_protected_host_without_its_listener_is_also_closed_for_another_team_that_forwards_to_its_services() {
-    let mut cluster = cluster();
-    cluster.grant("blog", "HTTPRoute", "Service");
-    let mut forwarding = rule("PathPrefix", "/");
-    forwarding["backendRefs"][0]["namespace"] = json!("blog");
-    add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[forwarding]);
-    let spec = json!({ "parentRef": { "name": "edge", "namespace": "shop" }, "listeners": [listener("app", "app.shop.test")] });
-    cluster.add(Kind::ListenerSet, "blog/set", &json!({ "spec": spec }).to_string());
-    let spec =
-        json!({ "parentRefs": [{ "kind": "ListenerSet", "name": "set" }], "rules": [protected_rule("/")] });
-    cluster.add(Kind::HttpRoute, "blog/admin", &json!({ "spec": spec }).to_string());
-    assert_eq!(targets(&cluster, ["app.shop.test/", "www.shop.test/"]), ["500", "shop/open"]);
+    for admitted in ["All", "Same"] {
+        let (mut cluster, mut wildcard) = (cluster(), listener("all", "*.shop.test"));
+        wildcard["allowedRoutes"]["namespaces"]["from"] = json!(admitted);
+        set_listeners(&mut cluster, &[wildcard]);
+        cluster.grant("blog", "HTTPRoute", "Service");
+        let mut forwarding = rule("PathPrefix", "/");
+        forwarding["backendRefs"][0]["namespace"] = json!("blog");
+        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[forwarding]);
+        add_protected_set(&mut cluster, &listener("app", "app.shop.test"), 1);
+        assert_eq!(
+            targets(&cluster, ["app.shop.test/0", "www.shop.test/0"]),
+            ["500", "shop/open"],
+            "{admitted}"
+        );
+    }
 }
 
 #[test]
@@ -260,4 +344,38 @@ fn a_namespace_with_too_many_routes_for_all_listeners_loses_only_the_last_listen
         feedback.warnings.iter().filter(|own| own.message.contains("all of its listeners")).count(),
         8
     );
+}
+
+#[test]
+fn the_route_of_a_refused_listener_set_reports_that_its_parent_is_not_accepted() {
+    let mut cluster = cluster();
+    let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [listener("app", "app.shop.test")] });
+    let metadata = json!({ "annotations": { "gogate.dev/policies": "login" } });
+    cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "metadata": metadata, "spec": spec }).to_string());
+    add_route(&mut cluster, "shop/web", "ListenerSet", &[], &[rule("PathPrefix", "/")]);
+    assert_eq!(cluster.route_condition("shop/web", "Accepted"), "False NoMatchingParent");
+    let status = cluster.status(Kind::HttpRoute, "shop/web").to_string();
+    assert!(status.contains("is not accepted"), "{status}");
+}
+
+#[test]
+fn a_rule_that_cannot_exclude_all_denied_paths_is_closed_with_an_event() {
+    for (count, expected, events) in [(64, "shop/open", 0), (65, "500", 1)] {
+        let mut cluster = cluster();
+        add_route(&mut cluster, "shop/open", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
+        add_route(&mut cluster, "blog/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/blog")]);
+        let invalid = (0..count).map(|number| {
+            let mut rule = protected_rule("/");
+            rule["matches"][0]["path"] =
+                json!({ "type": "RegularExpression", "value": format!("/p{number}/(typo") });
+            rule
+        });
+        add_route(&mut cluster, "shop/admin", "Gateway", &["app.shop.test"], &Vec::from_iter(invalid));
+        let urls = ["app.shop.test/", "app.shop.test/p0/a", "app.shop.test/blog"];
+        assert_eq!(targets(&cluster, urls), [expected, "500", "blog/web"], "{count} rules");
+        let warnings = cluster.translate().feedback.warnings;
+        let is_closed =
+            |own: &&Warning| own.object.name.name == "open" && own.message.contains("more than 64 rules");
+        assert_eq!(warnings.iter().filter(is_closed).count(), events, "{count} rules");
+    }
 }

@@ -12,6 +12,7 @@ mod harness;
 mod ingress;
 mod listener_changes;
 mod memory_budget;
+mod memory_of_copies;
 mod memory_of_gateways;
 mod memory_of_secrets;
 mod memory_of_server_names;

@@ -58,7 +58,7 @@ fn the_new_listeners_of_a_served_gateway_wait_for_memory_but_renamed_ones_do_not
 }
 
 /// Starts a controller, and waits until it has applied a change.
-fn apply_change(servers: &MockServers, change: impl FnOnce(&mut MockState)) {
+pub fn apply_change(servers: &MockServers, change: impl FnOnce(&mut MockState)) {
     let versions = servers.update(|state| {
         change(state);
         // The renewal makes the controller apply a new part even if all of `change` is postponed, so that the test can wait for that part.
