@@ -75,10 +75,13 @@ impl<'a> BackendTlsPolicies<'a> {
             settings.as_ref().err().map(|failure| Failure::new("NoValidCACertificate", &failure.message));
         let conditions = vec![
             Condition::unless("Accepted", refusal.as_ref()),
-            Condition::unless("ResolvedRefs", settings.as_ref().err()),
+            Condition::unless(
+                "ResolvedRefs",
+                settings.as_ref().map_or_else(Some, |(_, invalid)| invalid.as_ref()),
+            ),
         ];
         self.conditions.entry(&winner.id).or_default().insert(gateway, conditions);
-        settings.map(Some)
+        settings.map(|(settings, _)| Some(settings))
     }
 
     pub fn report(mut self, feedback: &mut Feedback) {
@@ -91,16 +94,19 @@ impl<'a> BackendTlsPolicies<'a> {
     }
 }
 
+/// Returns the settings, and the problem of a CA reference that they leave out.
 fn translate_policy(
     builder: &mut PartBuilder<'_>,
     policy: &Object<BackendTlsPolicy>,
-) -> Result<ServiceTlsSpec, Failure> {
+) -> Result<(ServiceTlsSpec, Option<Failure>), Failure> {
     let validation = &policy.spec.validation;
-    let ca_file = match validation.well_known_ca_certificates.as_str() {
-        "System" => None,
-        _ => Some(resolve_ca_bundle(builder, &policy.id, &validation.ca_certificate_refs, "InvalidKind")?),
+    let (ca_file, invalid_reference) = if validation.well_known_ca_certificates == "System" {
+        (None, None)
+    } else {
+        let bundle = resolve_ca_bundle(builder, &policy.id, &validation.ca_certificate_refs, "InvalidKind")?;
+        (Some(bundle.stored), bundle.invalid_reference)
     };
-    Ok(ServiceTlsSpec {
+    let settings = ServiceTlsSpec {
         server_name: Some(validation.hostname.clone()),
         subject_alt_names: validation
             .subject_alt_names
@@ -109,5 +115,6 @@ fn translate_policy(
             .collect(),
         ca_file,
         ..ServiceTlsSpec::default()
-    })
+    };
+    Ok((settings, invalid_reference))
 }

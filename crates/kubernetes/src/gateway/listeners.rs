@@ -215,6 +215,7 @@ impl<'a> ResolvedListener<'a> {
         gateway: &Object<Gateway>,
     ) -> Result<(), Failure> {
         const REASON: &str = "InvalidCertificateRef";
+        let mut result = Ok(());
         if let Some(validation) = gateway.spec.tls.frontend.validation_of_port(self.spec.port) {
             let bundle = resolve_ca_bundle(
                 builder,
@@ -225,7 +226,8 @@ impl<'a> ResolvedListener<'a> {
             .inspect_err(|failure| {
                 self.refusal = Some(Failure::new("NoValidCACertificate", &failure.message));
             })?;
-            self.client_ca = (!validation.is_insecure()).then_some(bundle);
+            self.client_ca = (!validation.is_insecure()).then_some(bundle.stored);
+            result = bundle.invalid_reference.map_or(Ok(()), Err);
         }
         if self.spec.tls.certificate_refs.is_empty() {
             return Err(Failure::new(
@@ -233,7 +235,6 @@ impl<'a> ResolvedListener<'a> {
                 "the listener terminates TLS, but has no `tls.certificateRefs`",
             ));
         }
-        let mut result = Ok(());
         for reference in &self.spec.tls.certificate_refs {
             let added = resolve(builder.snapshot, self.owner, reference, &[Kind::Secret], REASON).and_then(
                 |secret| {

@@ -52,18 +52,35 @@ fn is_granted(snapshot: &Snapshot, from: &ObjectId, to: &ObjectId) -> bool {
         .any(|(_, grant)| grant.spec.from.iter().any(is_source) && grant.spec.to.iter().any(is_target))
 }
 
-/// Stores the CA certificates that `references` name as one secret.
+/// The stored CA certificates of the references that are valid.
+pub(super) struct CaBundle {
+    pub stored: Credential,
+    /// The problem of the first reference that is left out.
+    pub invalid_reference: Option<Failure>,
+}
+
+/// Stores the CA certificates that `references` name as one secret. The references can belong to several teams, so this fails only if
+/// none of them is valid.
 pub(super) fn resolve_ca_bundle(
     builder: &mut PartBuilder<'_>,
     from: &ObjectId,
     references: &[Reference],
     wrong_kind_reason: &'static str,
-) -> Result<Credential, Failure> {
-    let find = |reference| {
-        resolve(builder.snapshot, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind_reason)
-    };
-    let sources = references.iter().map(find).collect::<Result<Vec<_>, _>>()?;
-    builder.add_ca_bundle(&sources).map_err(|message| Failure::new("InvalidCACertificateRef", message))
+) -> Result<CaBundle, Failure> {
+    let invalid = |message| Failure::new("InvalidCACertificateRef", message);
+    let (mut sources, mut invalid_reference) = (Vec::new(), None);
+    for reference in references {
+        let source =
+            resolve(builder.snapshot, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind_reason);
+        match source.and_then(|id| builder.check_ca_source(&id).map(|()| id).map_err(invalid)) {
+            Ok(id) => sources.push(id),
+            Err(failure) => _ = invalid_reference.get_or_insert(failure),
+        }
+    }
+    match invalid_reference {
+        Some(failure) if sources.is_empty() => Err(failure),
+        _ => Ok(CaBundle { stored: builder.add_ca_bundle(&sources).map_err(invalid)?, invalid_reference }),
+    }
 }
 
 /// Returns whether a parent's `filter` admits objects from `namespace`. The default is the parent's own namespace.

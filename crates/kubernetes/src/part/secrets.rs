@@ -179,6 +179,16 @@ impl<'a> PartBuilder<'a> {
         Ok(name)
     }
 
+    /// Fails if a Secret or ConfigMap is missing, or has no valid `ca.crt`. An object that the controller may not read passes, because the
+    /// gateway may still have its certificates.
+    pub fn check_ca_source(&mut self, id: &ObjectId) -> Result<(), String> {
+        match self.contents(id) {
+            Ok(source) => source.spec.ca_bundle().map(drop).map_err(|problem| format!("{id}: {problem}")),
+            Err(_) if self.rejections.is_forbidden(id) => Ok(()),
+            Err(problem) => Err(problem),
+        }
+    }
+
     /// Stores the CA certificates in the key `ca.crt` of several Secrets or ConfigMaps as one bundle.
     pub fn add_ca_bundle(&mut self, ids: &[ObjectId]) -> Result<Credential, String> {
         if let Some(retained) = self.retained_secret(ids) {

@@ -147,3 +147,41 @@ fn a_route_reports_the_listener_set_that_takes_its_host() {
         assert_eq!(cluster.route_condition("shop/web", "Programmed"), expected, "{host}");
     }
 }
+
+#[test]
+fn an_invalid_ca_reference_leaves_the_other_cas_in_use() {
+    let mut cluster = Cluster::new();
+    cluster.tls_secret("shop/tls");
+    cluster.add(Kind::ConfigMap, "shop/broken", "data: { ca.crt: typo }");
+    cluster.route("shop/web", "[{ backendRefs: [{ name: old, port: 80 }] }]");
+    let own = json!({ "kind": "Secret", "name": "tls" });
+    let others = [
+        json!({ "kind": "ConfigMap", "name": "missing" }),
+        json!({ "kind": "ConfigMap", "name": "broken" }),
+        json!({ "kind": "ConfigMap", "name": "without-grant", "namespace": "blog" }),
+    ];
+    for other in others {
+        for (references, is_usable) in [(json!([other, own]), true), (json!([other]), false)] {
+            let listener = json!({ "name": "web", "protocol": "HTTPS", "port": 443, "tls": { "certificateRefs": [{ "name": "tls" }] } });
+            let tls =
+                json!({ "frontend": { "default": { "validation": { "caCertificateRefs": references } } } });
+            let spec = json!({ "gatewayClassName": "gogate", "listeners": [listener], "tls": tls });
+            cluster.add(Kind::Gateway, "shop/edge", &json!({ "spec": spec }).to_string());
+            let validation = json!({ "hostname": "old.test", "caCertificateRefs": references });
+            let spec = json!({ "targetRefs": [{ "name": "old" }], "validation": validation });
+            cluster.add(Kind::BackendTlsPolicy, "shop/tls", &json!({ "spec": spec }).to_string());
+            let listener = &cluster.status(Kind::Gateway, "shop/edge")["listeners"][0];
+            if !is_usable {
+                assert_eq!(condition(listener, "Accepted"), "False NoValidCACertificate", "{other}");
+                continue;
+            }
+            for status in [listener, &cluster.status(Kind::BackendTlsPolicy, "shop/tls")["ancestors"][0]] {
+                assert_eq!(condition(status, "Accepted"), "True Accepted", "{other}");
+                assert!(condition(status, "ResolvedRefs").starts_with("False"), "{status}");
+            }
+            let document = cluster.document();
+            assert_eq!(only_entry(&document["listeners"])["tls"]["client_auth"], "required");
+            assert!(only_entry(&document["services"])["tls"]["ca_file"].is_string(), "{document}");
+        }
+    }
+}
