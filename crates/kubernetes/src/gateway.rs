@@ -42,12 +42,12 @@ use self::{
     http::{Adjustments, Neighbours},
     inputs::{GatewayInputs, RouteInputs},
     instance::GatewayInstance,
-    named_hosts::{NamedHosts, RouteTiers},
+    named_hosts::{NamedHosts, RoutesByHost},
     route_report::RouteReport,
     shared_hosts::SharedHosts,
 };
 use crate::{
-    part::{PartBuilder, Tier, limits::RouteQuota},
+    part::{FULL_CAPACITY, PartBuilder, Tier, limits::RouteQuota},
     resources::{
         Kind,
         object::{Object, oldest_first},
@@ -77,6 +77,11 @@ pub(crate) fn translate<'a>(
         .iter()
         .map(|route| parents.attach(builder, &mut gateways, quota, &mut copies, route))
         .collect();
+    let mut postponed = Vec::new();
+    for (route, attachments) in routes.iter().zip(&mut attachments) {
+        let is_detached = attachment::detach_postponed(route, attachments, &gateways, builder.rejections);
+        postponed.extend(is_detached.then(|| route.id.clone()));
+    }
     attachment::detach_excess(&routes, &mut attachments, &gateways, &mut copies, feedback);
     if copies.is_reached {
         builder.record_excess_copies();
@@ -97,7 +102,7 @@ pub(crate) fn translate<'a>(
         }
     }
     let neighbours = Neighbours { shared_hosts, named_hosts };
-    let (shared_inputs, named_inputs) = (neighbours.shared_hosts.inputs(), neighbours.named_hosts.inputs());
+    let shared_inputs = neighbours.shared_hosts.inputs();
     let gateway_inputs: Vec<_> = gateways.iter().map(GatewayInputs::of).collect();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
@@ -107,7 +112,7 @@ pub(crate) fn translate<'a>(
         let inputs = (
             route.revision,
             shared_inputs.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
-            named_inputs.get(&route.revision),
+            neighbours.named_hosts.inputs_of(route),
             RouteInputs { attachments: &attachments, gateways: &gateway_inputs },
         );
         let (parents, own_adjustments) = builder.add_unit(inputs, |builder| {
@@ -134,6 +139,13 @@ pub(crate) fn translate<'a>(
         });
         adjustments.extend(own_adjustments.map(|own| (route, own)));
         feedback.set_status(route, StatusDetails::Route { parents });
+    }
+
+    for route in postponed {
+        feedback.report_postponed(
+            route,
+            format!("the route is not served on all of its listeners yet, because {FULL_CAPACITY}"),
+        );
     }
 
     let expressions =
@@ -166,12 +178,8 @@ fn record_hosts<'a>(
             continue;
         };
         for host in port.route_hosts(&listener.spec.hostname, &route.spec.hostnames) {
-            let RouteTiers { catch_all, others } = named_hosts.tiers_of(route, port.node_port, host);
-            if catch_all == others || matches::has_catch_all(&route.spec) {
-                shared_hosts.add(port.node_port, host, catch_all, route);
-            }
-            if catch_all != others && matches::has_selective_match(&route.spec) {
-                shared_hosts.add(port.node_port, host, others, route);
+            for tier in named_hosts.tiers_at(route, port.node_port, host).all() {
+                shared_hosts.add(port.node_port, host, tier, route);
             }
         }
     }
@@ -184,7 +192,7 @@ fn named_hosts<'a>(
     gateways: &[GatewayInstance<'a>],
     lacks_format_9: bool,
 ) -> NamedHosts<'a> {
-    let mut named_hosts = NamedHosts::default();
+    let mut by_host = RoutesByHost::default();
     for (route, attachments) in
         routes.iter().zip(attachments).filter(|(route, _)| !(lacks_format_9 && is_http(route)))
     {
@@ -194,12 +202,12 @@ fn named_hosts<'a>(
                 if let Some(port) =
                     gateway.ports.get(&listener.port()).filter(|_| listener.failure().is_none())
                 {
-                    named_hosts.add(route, port.node_port, &listener.spec.hostname);
+                    by_host.add(route, port.node_port, &listener.spec.hostname);
                 }
             }
         }
     }
-    named_hosts
+    by_host.into_tiers()
 }
 
 fn translate_for_parent<'a>(

@@ -15,6 +15,7 @@ mod backends;
 mod builder;
 mod cache;
 mod entries;
+mod further_listeners;
 mod further_routes;
 mod gateway_growth;
 mod inherited;

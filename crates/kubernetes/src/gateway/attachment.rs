@@ -10,14 +10,14 @@ use super::{
     copies::{CopyLimits, ListenerIndex, NAMESPACE_ROUTES_MAX, OBJECT_ROUTES_MAX, matches_of},
     denials::DenialCause,
     hostnames::{covers, intersect, specificity},
-    http::has_shared_policies,
     instance::{AbsentListener, GatewayInstance},
     listeners::ResolvedListener,
     matches::has_expression,
     references::admits_namespace,
+    rules::has_shared_policies,
 };
 use crate::{
-    part::{PartBuilder, limits::RouteQuota},
+    part::{PartBuilder, Rejections, limits::RouteQuota},
     resources::{
         Kind, ObjectId, Snapshot,
         gateway_api::{Listener, Reference},
@@ -171,6 +171,32 @@ pub(super) fn detach_excess(
     }
 }
 
+/// Detaches a route from the listeners on which its namespace waits for memory, and returns whether there were any.
+pub(super) fn detach_postponed(
+    route: &Object<Route>,
+    attachments: &mut [Attachment<'_>],
+    gateways: &[GatewayInstance<'_>],
+    rejections: &Rejections,
+) -> bool {
+    let mut is_detached = false;
+    for Attachment { gateway, listeners: selected, .. } in attachments {
+        let GatewayInstance { listeners, ports, .. } = &gateways[*gateway];
+        let is_postponed = |index: &mut usize| {
+            let listener = &listeners[*index];
+            ports.get(&listener.port()).is_some_and(|port| {
+                rejections.is_postponed_namespace(
+                    route.namespace(),
+                    &port.listener_name,
+                    &listener.spec.hostname,
+                )
+            })
+        };
+        is_detached |=
+            selected.as_mut().is_ok_and(|selected| selected.extract_if(.., is_postponed).count() > 0);
+    }
+    is_detached
+}
+
 /// Returns the message for the owner of a route that is too large for its `selected` listeners.
 fn admit<'a>(
     builder: &PartBuilder<'_>,
@@ -229,8 +255,13 @@ fn exposed_hostnames<'a>(
         let (receiver, listener) = wider.max_by_key(|(_, other)| specificity(&other.spec.hostname))?;
         let would_serve =
             absent.is_entitled && listener.spec.hostname != hostname && admits(absent.owner, absent.spec);
-        let cause = if would_serve { DenialCause::ListenerOutage } else { DenialCause::UnusableListener };
-        (!is_served(receiver)).then_some(DeniedHostname { receiver, hostname, cause })
+        let cause = match (is_served(receiver), would_serve) {
+            (false, true) => DenialCause::ListenerOutage,
+            (false, false) => DenialCause::UnusableListener,
+            (true, true) if route.spec.hostnames.is_empty() => DenialCause::WiderHost,
+            (true, _) => return None,
+        };
+        Some(DeniedHostname { receiver, hostname, cause })
     };
     gateway.absent_listeners.iter().filter(is_selected).filter_map(expose).collect()
 }

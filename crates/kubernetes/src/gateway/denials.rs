@@ -49,6 +49,9 @@ pub(super) enum DenialCause {
     ListenerOutage,
     /// The route's listener could not serve the route even if it worked, so the requests belong to another listener.
     UnusableListener,
+    /// The route's listener is not served, and a wider listener serves the route under its own host name. Only the routes that name the
+    /// absent listener's host precede it there.
+    WiderHost,
 }
 
 /// Returns a route that responds with 500 to the requests of `route`.
@@ -135,17 +138,23 @@ pub(super) fn apply(
     }
     let mut by_place = HashMap::<_, Vec<_>>::new();
     for &(owner, denial @ Denial { response, cause, .. }) in denials {
-        let places = || covering_names(host_of(response)).map(|host| (&response.listeners, host));
+        let host_count = if *cause == DenialCause::WiderHost { 1 } else { usize::MAX };
+        let places =
+            || covering_names(host_of(response)).take(host_count).map(|host| (&response.listeners, host));
         let mut neighbours = places().filter_map(|place| namespaces.get(&place)).flatten();
         builder.set_owner(owner);
         // Merged namespaces share the hosts of their listeners, but a route whose listener is absent has no part in those.
         let namespace = (!is_merged || *cause != DenialCause::Route).then(|| owner.namespace());
-        // A wildcard route cannot exclude that many denials, and would respond with 500 on all of its hosts.
-        let is_one_of_many = *cause == DenialCause::ListenerOutage
-            && outage_counts[&(owner.namespace(), &response.listeners)] > EXCLUSIONS_MAX;
-        if !is_one_of_many && namespace.is_some_and(|own| neighbours.any(|other| *other != own))
-            || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added))
-        {
+        let mut is_alone = || namespace.is_none_or(|own| neighbours.all(|other| *other == own));
+        let denies_all_namespaces = match cause {
+            DenialCause::Route => is_alone(),
+            // A wildcard route cannot exclude that many denials, and would respond with 500 on all of its hosts.
+            DenialCause::ListenerOutage => {
+                outage_counts[&(owner.namespace(), &response.listeners)] > EXCLUSIONS_MAX || is_alone()
+            }
+            DenialCause::UnusableListener | DenialCause::WiderHost => false,
+        };
+        if !denies_all_namespaces || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added)) {
             places().for_each(|place| by_place.entry((namespace, place)).or_default().push(denial));
         }
     }

@@ -5,16 +5,14 @@ use gogate_config::spec::{MatchSpec, RouteSpec};
 use super::{
     attachment::DeniedHostname,
     backends::BackendResolver,
-    denials::Denial,
-    external_auth::{FORWARD_AUTH_ANNOTATION, has_backend_with_external_auth},
+    denials::{Denial, DenialCause},
     listeners::ResolvedListener,
-    matches::{covering_match, is_catch_all, translate_match, widen},
+    matches::{covering_match, is_catch_all, matches_of_rule, translate_match, widen},
     named_hosts::NamedHosts,
     overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
-    references::gogate_annotations,
-    rules::translate_rule,
+    rules::{has_shared_policies, translate_rule},
     shared_hosts::SharedHosts,
 };
 use crate::{
@@ -23,10 +21,7 @@ use crate::{
         names::{derived_name, entry_name},
         values::fixed_response,
     },
-    resources::{
-        object::Object,
-        routes::{Match, Route, Rule},
-    },
+    resources::{object::Object, routes::Route},
 };
 
 /// The effects of one object on the other routes of its namespace, which apply once all routes are known.
@@ -51,7 +46,6 @@ pub(super) fn add_routes<'a>(
 ) {
     let route = resolver.route;
     let hosts = port.route_hosts(&listener.spec.hostname, &route.spec.hostnames);
-    let match_all = [Match::default()];
     for (rule_index, rule) in route.spec.rules.iter().enumerate() {
         // An invalid rule keeps its matches, because its requests must not reach a rule with less protection.
         let action = translate_rule(resolver, rule, rule_index, listener.spec).unwrap_or_else(|problem| {
@@ -63,8 +57,7 @@ pub(super) fn add_routes<'a>(
         }
         let label =
             format!("{}/{}", route.id.name, rule.name.clone().unwrap_or_else(|| rule_index.to_string()));
-        let matches = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
-        for (match_index, source) in matches.iter().enumerate() {
+        for (match_index, source) in matches_of_rule(rule).iter().enumerate() {
             let (conditions, rank) = match translate_match(source) {
                 Ok(translated) => translated,
                 Err(problem) => {
@@ -76,11 +69,10 @@ pub(super) fn add_routes<'a>(
                 let name =
                     entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
                 let action = RouteSpec { name: Some(name), ..action.clone() };
-                let tiers = named_hosts.tiers_of(route, port.node_port, host);
                 let placement = Placement {
                     port,
                     host,
-                    tier: if is_catch_all(source) { tiers.catch_all } else { tiers.others },
+                    tier: named_hosts.tiers_at(route, port.node_port, host).of_match(rule_index, match_index),
                     shared_hosts,
                     is_protected: has_shared_policies(route, rule),
                 };
@@ -102,6 +94,9 @@ pub(super) fn deny_protected_rules<'a>(
     adjustments: &mut Adjustments,
 ) {
     let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
+    // The routes that name a host precede a catch-all without host names on a working listener too.
+    let protected = protected
+        .filter(|rule| denied.cause != DenialCause::WiderHost || !rule.matches.iter().all(is_catch_all));
     let Some(conditions) = covering_match(protected) else { return };
     let label = format!("{}/unserved", route.id.name);
     for host in port.route_hosts(denied.hostname, &route.spec.hostnames) {
@@ -182,10 +177,4 @@ fn denial(
 ) -> Denial {
     let response = RouteSpec { name: Some(name), ..fixed_response(500) };
     Denial::new(port.place_route(response, host, conditions, (tier, rank.raised())), rank)
-}
-
-pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
-    gogate_annotations(route).any(|name| name != FORWARD_AUTH_ANNOTATION)
-        || has_backend_with_external_auth(rule)
-        || rule.filters.iter().any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
 }

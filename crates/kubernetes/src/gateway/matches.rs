@@ -1,6 +1,6 @@
 //! Translates the matches of HTTPRoutes and GRPCRoutes.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::LazyLock};
 
 use gogate_config::{
     path_regex,
@@ -29,13 +29,10 @@ pub(super) fn is_catch_all(Match { path, method, headers, query_params }: &Match
         && query_params.is_empty()
 }
 
-pub(super) fn has_catch_all(route: &Route) -> bool {
-    route.rules.iter().any(|rule| rule.matches.is_empty() || rule.matches.iter().any(is_catch_all))
-}
-
-/// Returns whether the route has a match that accepts only some requests.
-pub(super) fn has_selective_match(route: &Route) -> bool {
-    !route.rules.iter().flat_map(|rule| &rule.matches).all(is_catch_all)
+/// Returns the matches of a rule. A rule without matches accepts every request.
+pub(super) fn matches_of_rule(rule: &Rule) -> &[Match] {
+    static MATCH_ALL: LazyLock<[Match; 1]> = LazyLock::new(Default::default);
+    if rule.matches.is_empty() { &*MATCH_ALL } else { &rule.matches }
 }
 
 /// Returns one small match that accepts at least the requests of all `rules`, or `None` if there is no rule.

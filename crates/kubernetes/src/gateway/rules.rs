@@ -9,7 +9,9 @@ use gogate_config::{
 
 use super::{
     backends::{BackendResolver, weighted_backends},
-    external_auth::{FORWARD_AUTH_ANNOTATION, add_external_auth, find_external_auth},
+    external_auth::{
+        FORWARD_AUTH_ANNOTATION, add_external_auth, find_external_auth, has_backend_with_external_auth,
+    },
     filters::{extend_policy, mirror_percent, translate_redirect},
     references::gogate_annotations,
     sessions::{Session, translate_session},
@@ -19,7 +21,8 @@ use crate::{
     resources::{
         Kind,
         gateway_api::{Listener, Reference},
-        routes::{Filter, Rule},
+        object::Object,
+        routes::{Filter, Route, Rule},
     },
     status::Failure,
 };
@@ -184,4 +187,10 @@ fn resolve_extension(
         resolver.report.invalid_reference.get_or_insert_with(|| failure.clone());
         failure.message
     })
+}
+
+pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
+    gogate_annotations(route).any(|name| name != FORWARD_AUTH_ANNOTATION)
+        || has_backend_with_external_auth(rule)
+        || rule.filters.iter().any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
 }

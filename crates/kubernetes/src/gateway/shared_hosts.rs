@@ -8,14 +8,13 @@
 use std::{
     cell::OnceCell,
     collections::{BTreeSet, HashMap},
-    sync::LazyLock,
 };
 
 use gogate_config::{document::ValueRegex, path_regex, spec::MatchSpec};
 
 use super::{
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
-    matches::{specificity_of, translate_match},
+    matches::{matches_of_rule, specificity_of, translate_match},
     precedence::PathRank,
 };
 use crate::{
@@ -23,10 +22,7 @@ use crate::{
         Tier,
         values::{covers_conditions, normalize_path},
     },
-    resources::{
-        object::Object,
-        routes::{Match, Route},
-    },
+    resources::{object::Object, routes::Route},
 };
 
 /// A prefix has at most this many characters. The limit keeps a long expression below the expressions of the oldest namespace.
@@ -198,11 +194,7 @@ impl<'a> SharedHost<'a> {
 /// Returns the path as it is written, the conditions and the rank of each match. Invalid matches are left out, because they receive no
 /// requests.
 fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
-    static MATCH_ALL: LazyLock<[Match; 1]> = LazyLock::new(Default::default);
-    let sources = route.spec.rules.iter();
-    let sources =
-        sources.flat_map(|rule| if rule.matches.is_empty() { &MATCH_ALL[..] } else { &rule.matches });
-    sources.filter_map(|source| {
+    route.spec.rules.iter().flat_map(matches_of_rule).filter_map(|source| {
         let (conditions, rank) = translate_match(source).ok()?;
         has_valid_regexes(&conditions).then_some((source.path.value.as_str(), conditions, rank))
     })

@@ -59,7 +59,9 @@ pub(super) fn add_destinations<'a>(
             resolver.report.reject_rule(0, problem);
             continue;
         }
-        if !port.streams.contains_key(host) && !named_hosts.is_outranked(route, port.node_port, host) {
+        if !port.streams.contains_key(host)
+            && !named_hosts.tiers_at(route, port.node_port, host).is_outranked()
+        {
             resolver.builder.claim_server_name(&port.listener_name, host);
             port.streams
                 .insert(host.to_owned(), ServerNameSpec { split: split.clone(), ..tls_settings(listener) });

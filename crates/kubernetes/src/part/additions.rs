@@ -16,7 +16,8 @@ use std::{
 use serde_json::Value;
 
 use super::{
-    further_routes::{Listeners, listeners_with_copies, route_indexes_by_owner},
+    further_listeners::FurtherListeners,
+    further_routes::route_indexes_by_owner,
     gateway_growth::{GatewayGrowth, ListenerGrowth, gateway_growth},
     memory_budget::{MemoryBudget, memory_of_entries, memory_of_larger_secret, memory_of_secret},
     names::{label_prefix_of, namespace_of_entry},
@@ -49,8 +50,8 @@ enum Addition<'a> {
     Object,
     /// The new hosts and paths of an object, as indexes of the part's routes, with everything else that the object adds.
     Routes(Vec<usize>),
-    /// Like `Routes`, if some of the routes are copies for these new listeners, which wait in their place.
-    Copies(Listeners<'a>),
+    /// Like `Routes`, if these listeners must wait in place of the routes.
+    Copies(FurtherListeners<'a>),
     /// The stored secret with a further certificate of a served object, or a deferred secret.
     Secret(&'a str),
     /// A stored secret that is much larger than the one that it replaces, or a large new file of passwords or CA certificates.
@@ -186,7 +187,7 @@ impl<'a> Comparison<'a, '_> {
                     let of_names: usize = name_additions.map(|(_, memory)| memory).sum();
                     memory_of_entries(Size::of_bytes(added_bytes)) + of_names
                 };
-                let listeners = listeners_with_copies(self.part, self.document, self.served, &further);
+                let listeners = FurtherListeners::of(self.part, self.document, self.served, &further);
                 let addition = if listeners.is_empty() {
                     Addition::Routes(further)
                 } else {
@@ -378,7 +379,7 @@ impl Rejections {
                 self.postponed_routes.extend(indexes.into_iter().map(|index| &part.routes[index]));
                 true
             }
-            Addition::Copies(listeners) => self.postpone_listeners(&listeners),
+            Addition::Copies(listeners) => listeners.postpone(owner, self),
             Addition::Secret(name) | Addition::LargerSecret(name) => self.postpone_secret(name),
             Addition::ServerName(host) => self.postpone_server_name(host),
             Addition::Listener(listener) => listener.restrict(self),

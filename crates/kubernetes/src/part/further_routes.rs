@@ -1,64 +1,22 @@
 //! Finds the new hosts and paths of served objects. A limit postpones these routes before it leaves out their object, because another
 //! team may have caused the growth, for example with a new listener.
-//!
-//! Some copies of routes for a new listener cannot wait: those for a host that the listener takes over from a wildcard, and those that
-//! protect other copies. If they do not fit, the listener waits in their place.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::Arc,
-};
+use std::{collections::HashMap, sync::Arc};
 
 use serde_json::Value;
 
 use super::{
+    further_listeners::FurtherListeners,
     output::{OwnedRoute, Part},
-    postponed_routes::{is_protected, wider_hosts},
-    rejections::{ListenerRestriction, Rejections},
+    postponed_routes::wider_hosts,
+    rejections::Rejections,
     served::ServedEntries,
 };
 use crate::resources::object::Owner;
 
-/// Listeners of Gateways and ListenerSets, each as the name of its gogate listener and its host name.
-pub(super) type Listeners<'a> = BTreeSet<(&'a str, &'a str)>;
-
-/// The routes that each served object can do without, and the new listeners that wait in their place.
+/// The routes that each served object can do without, and the listeners that wait in their place.
 #[derive(Default)]
-pub(super) struct FurtherRoutes<'a>(HashMap<&'a Owner, (Vec<&'a Arc<OwnedRoute>>, Listeners<'a>)>);
-
-/// Returns the new listeners that cannot do without some of the routes at `indexes`. `document` is the JSON of `part`.
-pub(super) fn listeners_with_copies<'a>(
-    part: &'a Part,
-    document: &Value,
-    served: &ServedEntries,
-    indexes: &[usize],
-) -> Listeners<'a> {
-    let (mut listeners, mut in_use) = (Listeners::new(), HashMap::new());
-    for &index in indexes {
-        let route = &part.routes[index];
-        let port = route.spec.listeners.first().and_then(|name| part.gateway_hostnames.get_key_value(name));
-        let Some((listener, hostnames)) = port else { continue };
-        let receiver_of = |host: &str| {
-            let mut names = [host.to_owned()].into_iter().chain(wider_hosts(host));
-            names.find_map(|name| hostnames.get_key_value(&name)).map(|(name, _)| name.as_str())
-        };
-        let Some(hostname) = receiver_of(route.host()) else { continue };
-        if listeners.contains(&(listener, hostname)) || served.isolates(listener, hostname) {
-            continue;
-        }
-        let takes_over_host =
-            hostname == route.host() && served.has_wider_match_of(&document["routes"][index]);
-        let has_served_routes =
-            || served.hosts_of_listener(listener).any(|host| receiver_of(host) == Some(hostname));
-        if takes_over_host
-            || is_protected(&part.document, route)
-                && !*in_use.entry((listener, hostname)).or_insert_with(has_served_routes)
-        {
-            listeners.insert((listener, hostname));
-        }
-    }
-    listeners
-}
+pub(super) struct FurtherRoutes<'a>(HashMap<&'a Owner, (Vec<&'a Arc<OwnedRoute>>, FurtherListeners<'a>)>);
 
 /// Returns the indexes of each object's routes. The 404 routes of listeners are missing, because they can never wait.
 pub(super) fn route_indexes_by_owner(part: &Part) -> HashMap<&Owner, Vec<usize>> {
@@ -77,7 +35,7 @@ impl Rejections {
         for (owner, indexes) in route_indexes_by_owner(part) {
             if indexes.iter().any(|index| served.has_match_of(&document["routes"][*index])) {
                 let further = self.postponable_indexes(part, document, served, indexes);
-                let listeners = listeners_with_copies(part, document, served, &further);
+                let listeners = FurtherListeners::of(part, document, served, &further);
                 by_owner.insert(
                     owner,
                     (further.into_iter().map(|index| &part.routes[index]).collect(), listeners),
@@ -94,17 +52,10 @@ impl Rejections {
             return self.record_oversized(owner);
         };
         if !listeners.is_empty() {
-            return self.postpone_listeners(listeners);
+            return listeners.postpone(owner, self);
         }
         self.postponed_routes.extend(routes.iter().copied());
         true
-    }
-
-    /// Returns `false` if all `listeners` were already restricted.
-    pub(super) fn postpone_listeners(&mut self, listeners: &Listeners<'_>) -> bool {
-        listeners.iter().fold(false, |has_progress, (listener, hostname)| {
-            self.restrict_listener(listener, hostname, ListenerRestriction::Postponed) | has_progress
-        })
     }
 
     /// Returns those of an object's routes that are new and can wait. If the object has lost matches, its new routes may receive their

@@ -281,7 +281,7 @@ fn excess_objects(claims: &[Claim<'_>], capacity: Size) -> Vec<usize> {
 pub(super) mod tests {
     use std::{collections::HashSet, sync::Arc};
 
-    use gogate_config::spec::{ListenerSpec, RouteSpec, ServerNameSpec};
+    use gogate_config::spec::{ListenerSpec, MatchSpec, RouteSpec, ServerNameSpec};
     use kube::core::ObjectMeta;
     use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -402,6 +402,33 @@ pub(super) mod tests {
             // The controller tries the listener again when routes are removed.
             assert!(rejections.has_oversized_objects());
         }
+    }
+
+    #[test]
+    fn a_new_route_that_raises_the_tier_of_many_served_routes_displaces_none_of_them() {
+        let route = |namespace: &str, number: usize, path_rank| {
+            let (host, path_prefix) = (Some("app.test".to_owned()), Some(format!("/{namespace}/{number}")));
+            let conditions = MatchSpec { host, path_prefix, path_rank, ..MatchSpec::default() };
+            let name = Some(entry_name(&format!("{namespace}/web"), &number));
+            let spec = RouteSpec { name, r#match: Some(conditions), ..RouteSpec::default() };
+            Arc::new(OwnedRoute { spec, owner: Some(owner(namespace)) })
+        };
+        let catalog = |path_rank| Vec::from_iter((0..4000).map(|number| route("catalog", number, path_rank)));
+        let active = Part { routes: catalog(None), ..Part::default() };
+        let part = Part {
+            routes: [catalog(Some(20_010)), vec![route("blog", 0, None)]].concat(),
+            ..Part::default()
+        };
+        let mut rejections = Rejections::default();
+        rejections.active.served_entries = Some(ServedEntries::of(&active.complete_document().to_json()));
+        let limit = Size { bytes: Size::of_part(&active).bytes + 1000, ..Size::PART_MAX };
+        assert!(rejections.shrink_to(
+            limit,
+            &part,
+            &part.complete_document().to_json(),
+            Size::of_part(&part)
+        ));
+        assert_eq!(rejections.oversized_namespaces, HashSet::from(["blog".to_owned()]));
     }
 
     #[test]

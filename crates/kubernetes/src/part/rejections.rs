@@ -36,6 +36,9 @@ pub struct Rejections {
     postponed_server_names: HashSet<String>,
     /// The listeners of served Gateways and ListenerSets whose growth does not fit, by the name of the gogate listener and then by host name.
     restricted_listeners: HashMap<String, HashMap<String, ListenerRestriction>>,
+    /// The listeners on which each namespace waits, because the copies of its routes do not fit. A listener is identified by the name of
+    /// its gogate listener and by its host name.
+    postponed_namespaces: HashMap<String, HashSet<(String, String)>>,
     /// The new secrets that the part cannot use yet, because they wait to be stored.
     deferred_secrets: HashSet<String>,
     /// The Secrets and ConfigMaps that the controller may not read, and that therefore may exist.
@@ -200,11 +203,24 @@ impl Rejections {
         self.restricted_listeners.get(listener)?.get(hostname).copied()
     }
 
+    /// Returns `false` if the namespace was already waiting for the listener.
+    pub(super) fn postpone_namespace(&mut self, namespace: &str, listener: &str, hostname: &str) -> bool {
+        self.revision = new_revision();
+        let of_namespace = self.postponed_namespaces.entry(namespace.to_owned()).or_default();
+        of_namespace.insert((listener.to_owned(), hostname.to_owned()))
+    }
+
+    pub(crate) fn is_postponed_namespace(&self, namespace: &str, listener: &str, hostname: &str) -> bool {
+        let of_namespace = self.postponed_namespaces.get(namespace);
+        of_namespace.is_some_and(|own| own.contains(&(listener.to_owned(), hostname.to_owned())))
+    }
+
     pub(crate) fn has_oversized_objects(&self) -> bool {
         !self.oversized.is_empty()
             || self.has_excess_expressions
             || !self.postponed_routes.is_empty()
             || !self.restricted_listeners.is_empty()
+            || !self.postponed_namespaces.is_empty()
     }
 
     pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {

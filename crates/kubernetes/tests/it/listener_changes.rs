@@ -56,14 +56,15 @@ fn targets<const N: usize>(cluster: &Cluster, urls: [&str; N]) -> [String; N] {
         let (host, path) = url.split_at(url.find('/').unwrap());
         let rank = |route: &Value| {
             let pattern = route["match"]["host"].as_str().unwrap_or_default();
-            let applies =
-                pattern == host || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix));
+            let applies = pattern.is_empty()
+                || pattern == host
+                || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix));
             let mut conditions = route["match"].clone();
             if let Some(exclusions) = conditions.get_mut("not").and_then(Value::as_array_mut) {
                 exclusions.retain(|own| own.get("host").is_none_or(|own| own == host));
             }
             Some((
-                pattern == host,
+                (pattern == host, pattern.len()),
                 rank_for_path(&conditions, path).filter(|_| applies)?,
                 conditions["not"].is_array(),
             ))
@@ -132,6 +133,60 @@ fn a_route_without_host_names_competes_by_its_paths_whatever_the_other_listeners
                 "{open_names:?}, {admin_names:?}, {count} listeners"
             );
         }
+    }
+}
+
+#[test]
+fn a_named_route_for_another_path_does_not_change_the_order_of_other_routes() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "shop/open", "Gateway", &[], &[rule("PathPrefix", "/api")]);
+    let wildcard = [rule("PathPrefix", "/"), protected_rule("/api/admin")];
+    add_route(&mut cluster, "shop/wildcard", "Gateway", &["*.shop.test"], &wildcard);
+    let php = [rule("PathPrefix", "/blog"), rule("RegularExpression", r".*\.php")];
+    add_route(&mut cluster, "blog/php", "Gateway", &[], &php);
+    let urls = [
+        "app.shop.test/api",
+        "app.shop.test/api/admin",
+        "app.shop.test/index.php",
+        "app.shop.test/blog/a.php",
+    ];
+    let expected = ["shop/open", "shop/wildcard", "shop/wildcard", "blog/php"];
+    assert_eq!(targets(&cluster, urls), expected);
+    for (r#type, path) in [("PathPrefix", "/news"), ("Exact", "/api/status"), ("PathPrefix", "/ap")] {
+        add_route(&mut cluster, "blog/news", "Gateway", &["app.shop.test"], &[rule(r#type, path)]);
+        assert_eq!(targets(&cluster, urls), expected, "{path}");
+    }
+}
+
+#[test]
+fn a_newer_wildcard_route_does_not_take_the_catch_all_of_a_route_without_host_names() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "blog/web", "Gateway", &[], &[protected_rule("/")]);
+    for (name, host) in [("shop/default", "*.shop.test"), ("shop/wider", "*.test")] {
+        add_route(&mut cluster, name, "Gateway", &[host], &[rule("PathPrefix", "/")]);
+        assert_eq!(targets(&cluster, ["app.shop.test/"]), ["blog/web"], "{host}");
+    }
+}
+
+#[test]
+fn a_protected_path_without_host_names_stays_closed_while_the_narrower_of_its_listeners_does_not_work() {
+    let (mut cluster, mut own) = (cluster(), listener("app", "app.shop.test"));
+    let parents = json!([{ "name": "edge" }, { "kind": "ListenerSet", "name": "edge" }]);
+    for (name, hostnames, rule) in [
+        ("shop/open", &["app.shop.test"][..], rule("PathPrefix", "/")),
+        ("shop/admin", &[], protected_rule("/admin")),
+    ] {
+        let spec = json!({ "parentRefs": parents, "hostnames": hostnames, "rules": [rule] });
+        cluster.add(Kind::HttpRoute, name, &json!({ "spec": spec }).to_string());
+    }
+    for (secret, expected) in [("tls", "shop/admin"), ("typo", "500")] {
+        own["tls"]["certificateRefs"][0]["name"] = json!(secret);
+        let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
+        cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "spec": spec }).to_string());
+        let urls = ["app.shop.test/admin", "app.shop.test/", "www.shop.test/admin"];
+        assert_eq!(targets(&cluster, urls), [expected, "shop/open", "shop/admin"]);
     }
 }
 
@@ -206,8 +261,13 @@ fn a_listener_set_that_could_not_serve_a_host_denies_no_requests_of_another_team
         let sets = json!({ "namespaces": { "from": if is_allowed { "All" } else { "Same" } } });
         let spec = json!({ "gatewayClassName": "gogate", "listeners": [own], "allowedListeners": sets });
         cluster.add(Kind::Gateway, "shop/edge", &json!({ "spec": spec }).to_string());
-        add_route(&mut cluster, "shop/open", "Gateway", &[], &[rule("PathPrefix", "/")]);
         add_protected_set(&mut cluster, &listener("app", "app.shop.test"), 65);
+        assert_eq!(
+            targets(&cluster, ["app.shop.test/0"]),
+            ["404"],
+            "merged: {is_merged}, allowed: {is_allowed}"
+        );
+        add_route(&mut cluster, "shop/open", "Gateway", &[], &[rule("PathPrefix", "/")]);
         assert_eq!(
             targets(&cluster, ["app.shop.test/0"]),
             ["shop/open"],

@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use crate::{
     capacity::{add, servers_with_two_teams},
-    memory_budget::{full_servers, part_contains},
+    harness::is_named_after,
+    memory_budget::{full_servers, has_event, part_contains},
     memory_of_gateways::apply_change,
     mock_servers::{MockServers, MockState},
 };
@@ -94,13 +95,31 @@ fn a_narrower_listener_waits_if_the_copies_of_the_wildcard_routes_do_not_fit() {
 }
 
 #[test]
-fn a_further_host_or_port_waits_if_the_copies_of_the_protected_routes_do_not_fit() {
-    for further in [listener("b.x.test", 80), listener("a.x.test", 8080)] {
-        let servers = servers_with_a_catalog(&[listener("a.x.test", 80)], &[], &[protection()], 20 << 10);
-        apply_change(&servers, |state| set_listeners(state, &[listener("a.x.test", 80), further.clone()]));
-        let counts =
-            servers.update(|state| ["a.x.test", "b.x.test"].map(|host| forwarded_paths(state, host)));
-        assert_eq!(counts, [ROUTES * PATHS_PER_ROUTE, 0], "{further}");
+fn a_further_listener_serves_only_the_other_teams_if_the_copies_of_protected_routes_do_not_fit() {
+    for (further, is_new) in
+        [("b.x.test", 80), ("b.x.test", 8080)].into_iter().flat_map(|own| [(own, true), (own, false)])
+    {
+        let (own, further) = (listener("a.x.test", 80), listener(further.0, further.1));
+        let mut restricted = further.clone();
+        restricted["allowedRoutes"]["namespaces"]["from"] = json!("Same");
+        let before = if is_new { vec![own.clone()] } else { vec![own.clone(), restricted] };
+        let servers = servers_with_a_catalog(&before, &[], &[protection()], 20 << 10);
+        servers.update(|state| {
+            set_listeners(state, &[own, further.clone()]);
+            add_route(state, "saas/blog", &["b.x.test"], &["/".to_owned()], &[]);
+        });
+        let _controller = servers.start_controller();
+        servers.wait_until(|state| has_event(state, "r7", "not served on all of its listeners yet"));
+        servers.update(|state| {
+            let counts = ["a.x.test", "b.x.test"].map(|host| forwarded_paths(state, host));
+            assert_eq!(counts, [ROUTES * PATHS_PER_ROUTE, 0], "{further}, new: {is_new}");
+            let routes = state.parts.last().unwrap()["routes"].as_array().unwrap();
+            let of_host = Vec::from_iter(routes.iter().filter(|route| route["match"]["host"] == "b.x.test"));
+            assert!(
+                matches!(of_host[..], [only] if is_named_after(&only["name"], "saas/blog")),
+                "{of_host:?}"
+            );
+        });
     }
 }
 
