@@ -2,7 +2,7 @@
 //!
 //! During a binary upgrade, the old process serves requests after it has left the cluster, and the last node of a cluster stops
 //! without a majority. Both write their remaining reports to the data directory. A report keeps its sequence number, so
-//! submitting a file again counts nothing twice. A process that is killed during a partition leaves a [`checkpoint`] instead.
+//! submitting a file again counts nothing twice. A process that is killed during a partition leaves a checkpoint instead.
 
 mod checkpoint;
 
