@@ -102,7 +102,7 @@ pub(crate) fn translate<'a>(
         }
     }
     let neighbours = Neighbours { shared_hosts, named_hosts };
-    let shared_inputs = neighbours.shared_hosts.inputs();
+    let (shared_inputs, named_inputs) = (neighbours.shared_hosts.inputs(), neighbours.named_hosts.inputs());
     let gateway_inputs: Vec<_> = gateways.iter().map(GatewayInputs::of).collect();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
@@ -112,7 +112,7 @@ pub(crate) fn translate<'a>(
         let inputs = (
             route.revision,
             shared_inputs.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
-            neighbours.named_hosts.inputs_of(route),
+            named_inputs.get(&route.revision),
             RouteInputs { attachments: &attachments, gateways: &gateway_inputs },
         );
         let (parents, own_adjustments) = builder.add_unit(inputs, |builder| {
@@ -178,8 +178,9 @@ fn record_hosts<'a>(
             continue;
         };
         for host in port.route_hosts(&listener.spec.hostname, &route.spec.hostnames) {
-            for tier in named_hosts.tiers_at(route, port.node_port, host).all() {
-                shared_hosts.add(port.node_port, host, tier, route);
+            let groups = named_hosts.get(port.node_port, host).map(|named| named.sharing_groups_with(route));
+            for &group in groups.as_deref().unwrap_or(&[Tier::default()]) {
+                shared_hosts.add(port.node_port, host, group, route);
             }
         }
     }

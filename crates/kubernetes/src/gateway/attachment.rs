@@ -50,7 +50,27 @@ pub(super) struct DeniedHostname<'a> {
     pub cause: DenialCause,
 }
 
-impl Attachment<'_> {
+impl<'a> Attachment<'a> {
+    /// Removes the listeners whose index `is_removed` accepts, and returns whether there were any. The protected paths of `route` are denied
+    /// there, because the routes of other namespaces may forward to its Services.
+    fn detach(
+        &mut self,
+        route: &Object<Route>,
+        gateway: &GatewayInstance<'a>,
+        mut is_removed: impl FnMut(usize) -> bool,
+    ) -> bool {
+        let Ok(listeners) = &mut self.listeners else { return false };
+        let removed: Vec<_> = listeners.extract_if(.., |index| is_removed(*index)).collect();
+        if !removed.is_empty() && is_protected(route) {
+            self.denied_hostnames.extend(removed.iter().map(|&receiver| DeniedHostname {
+                receiver,
+                hostname: &gateway.listeners[receiver].spec.hostname,
+                cause: DenialCause::UnusableListener,
+            }));
+        }
+        !removed.is_empty()
+    }
+
     /// Returns the listeners on which the route serves or denies requests.
     pub fn affected_listeners(&self) -> impl Iterator<Item = usize> {
         self.listeners.iter().flatten().copied().chain(self.denied_hostnames.iter().map(|own| own.receiver))
@@ -96,7 +116,7 @@ impl<'a> ParentIndex<'a> {
             attachments.push(Attachment { parent, gateway, listeners, denied_hostnames: Vec::new() });
         }
         let admission = admit(builder, gateways, quota, copies, route, &selected);
-        let is_protected = route.spec.rules.iter().any(|rule| has_shared_policies(route, rule));
+        let is_protected = is_protected(route);
         for attachment in &mut attachments {
             let gateway = &mut gateways[attachment.gateway];
             let mut unserved = Vec::new();
@@ -136,11 +156,15 @@ impl<'a> ParentIndex<'a> {
     }
 }
 
+fn is_protected(route: &Object<Route>) -> bool {
+    route.spec.rules.iter().any(|rule| has_shared_policies(route, rule))
+}
+
 /// Detaches the routes of each namespace from the listeners that exceed the limits on `copies`. `attachments` has those of each of the `routes`.
-pub(super) fn detach_excess(
+pub(super) fn detach_excess<'a>(
     routes: &[&Object<Route>],
-    attachments: &mut [Vec<Attachment<'_>>],
-    gateways: &[GatewayInstance<'_>],
+    attachments: &mut [Vec<Attachment<'a>>],
+    gateways: &[GatewayInstance<'a>],
     copies: &mut CopyLimits<'_>,
     feedback: &mut Feedback,
 ) {
@@ -158,12 +182,13 @@ pub(super) fn detach_excess(
     for (route, attachments) in routes.iter().zip(attachments) {
         let mut is_detached = false;
         for attachment in attachments {
-            let Ok(listeners) = &mut attachment.listeners else { continue };
-            let is_excess =
-                |listener: &mut usize| excess.contains(&(route.namespace(), (attachment.gateway, *listener)));
-            is_detached |= listeners.extract_if(.., is_excess).count() > 0;
-            if listeners.is_empty() {
-                attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
+            let gateway = attachment.gateway;
+            let is_excess = |listener| excess.contains(&(route.namespace(), (gateway, listener)));
+            if attachment.detach(route, &gateways[gateway], is_excess) {
+                is_detached = true;
+                if attachment.listeners.as_ref().is_ok_and(Vec::is_empty) {
+                    attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
+                }
             }
         }
         let warning = || Warning { object: route.id.clone(), reason: "Denied", message: message.clone() };
@@ -172,18 +197,17 @@ pub(super) fn detach_excess(
 }
 
 /// Detaches a route from the listeners on which its namespace waits for memory, and returns whether there were any.
-pub(super) fn detach_postponed(
+pub(super) fn detach_postponed<'a>(
     route: &Object<Route>,
-    attachments: &mut [Attachment<'_>],
-    gateways: &[GatewayInstance<'_>],
+    attachments: &mut [Attachment<'a>],
+    gateways: &[GatewayInstance<'a>],
     rejections: &Rejections,
 ) -> bool {
-    let mut is_detached = false;
-    for Attachment { gateway, listeners: selected, .. } in attachments {
-        let GatewayInstance { listeners, ports, .. } = &gateways[*gateway];
-        let is_postponed = |index: &mut usize| {
-            let listener = &listeners[*index];
-            ports.get(&listener.port()).is_some_and(|port| {
+    attachments.iter_mut().fold(false, |is_detached, attachment| {
+        let gateway = &gateways[attachment.gateway];
+        let is_postponed = |index: usize| {
+            let listener = &gateway.listeners[index];
+            gateway.ports.get(&listener.port()).is_some_and(|port| {
                 rejections.is_postponed_namespace(
                     route.namespace(),
                     &port.listener_name,
@@ -191,10 +215,8 @@ pub(super) fn detach_postponed(
                 )
             })
         };
-        is_detached |=
-            selected.as_mut().is_ok_and(|selected| selected.extract_if(.., is_postponed).count() > 0);
-    }
-    is_detached
+        attachment.detach(route, gateway, is_postponed) | is_detached
+    })
 }
 
 /// Returns the message for the owner of a route that is too large for its `selected` listeners.

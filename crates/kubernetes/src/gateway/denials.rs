@@ -14,15 +14,11 @@ use gogate_config::{
 use super::{
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
     hostnames::covering_names,
+    matches::beginning_of,
     precedence::PathRank,
 };
 use crate::{
-    part::{
-        PartBuilder, RouteOutcome, Tier,
-        names::derived_name,
-        namespaces_of,
-        values::{fixed_response, literal_start},
-    },
+    part::{PartBuilder, RouteOutcome, Tier, names::derived_name, namespaces_of, values::fixed_response},
     resources::{ObjectId, object::Object, routes::Route},
     status::{Feedback, Warning},
 };
@@ -47,7 +43,7 @@ pub(super) enum DenialCause {
     Route,
     /// The route's listener is not served. If that listener worked, no other listener would receive the denied requests.
     ListenerOutage,
-    /// The route's listener could not serve the route even if it worked, so the requests belong to another listener.
+    /// The requests belong to a listener that cannot serve the route, so that they are denied only on the way to the route's Services.
     UnusableListener,
     /// The route's listener is not served, and a wider listener serves the route under its own host name. Only the routes that name the
     /// absent listener's host precede it there.
@@ -67,12 +63,6 @@ pub(super) fn denying(route: &RouteSpec) -> RouteSpec {
 
 fn host_of(route: &RouteSpec) -> &str {
     route.r#match.as_ref().and_then(|own| own.host.as_deref()).unwrap_or_default()
-}
-
-/// Returns the text with which every path of a match begins.
-fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
-    let literal = path.clone().or_else(|| path_prefix.clone());
-    literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
 }
 
 impl Denial {

@@ -6,9 +6,10 @@ use super::{
     attachment::DeniedHostname,
     backends::BackendResolver,
     denials::{Denial, DenialCause},
+    exclusions::EXCLUSIONS_MAX,
     listeners::ResolvedListener,
     matches::{covering_match, is_catch_all, matches_of_rule, translate_match, widen},
-    named_hosts::NamedHosts,
+    named_hosts::{Contender, NamedHost, NamedHosts},
     overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
@@ -72,7 +73,7 @@ pub(super) fn add_routes<'a>(
                 let placement = Placement {
                     port,
                     host,
-                    tier: named_hosts.tiers_at(route, port.node_port, host).of_match(rule_index, match_index),
+                    named_host: named_hosts.get(port.node_port, host),
                     shared_hosts,
                     is_protected: has_shared_policies(route, rule),
                 };
@@ -118,7 +119,8 @@ fn mark_optional_kinds(resolver: &mut BackendResolver<'_, '_>, listener: &Resolv
 struct Placement<'s, 'a> {
     port: &'s Port<'a>,
     host: &'a str,
-    tier: Tier,
+    /// Is `None` if the host has only one tier.
+    named_host: Option<&'s NamedHost<'a>>,
     shared_hosts: &'s SharedHosts<'a>,
     is_protected: bool,
 }
@@ -131,20 +133,30 @@ impl<'a> Placement<'_, 'a> {
         (conditions, rank): (&MatchSpec, PathRank),
         adjustments: &mut Adjustments,
     ) -> Result<(), String> {
-        let Self { port, host, tier, is_protected, .. } = *self;
+        let Self { port, host, named_host, is_protected, .. } = *self;
+        let (route, merges_namespaces) = (resolver.route, resolver.builder.settings.merge_namespaces);
+        let group = named_host.map(|named| named.sharing_group_of(route)).unwrap_or_default();
         let shared =
-            self.shared_hosts.get(port.node_port, host, tier).filter(|_| matches!(rank, PathRank::Regex));
+            self.shared_hosts.get(port.node_port, host, group).filter(|_| matches!(rank, PathRank::Regex));
+        let share = shared.map(|shared| shared.share_of(route, conditions)).transpose();
+        let own_rank = if let Ok(Some(Some(share))) = &share { share.rank } else { rank };
+        let contender = Contender { route, conditions, rank, shared_rank: own_rank, merges_namespaces };
+        let (tier, exclusions) = named_host.map(|named| named.place(&contender)).unwrap_or_default();
         let name = action.name.clone().unwrap_or_default();
         let denial_of =
             |conditions| denial(port, host, derived_name(&name, "denial"), conditions, (tier, rank));
-        let share = shared.map(|shared| shared.share_of(resolver.route, conditions)).transpose();
         let share = share
             .inspect_err(|_| adjustments.denials.extend(is_protected.then(|| denial_of(conditions.clone()))))?
             .flatten();
-        let (own_conditions, own_rank) = match &share {
-            Some(share) => (share.conditions.clone(), share.rank),
-            None => (Some(conditions.clone()), rank),
-        };
+        let mut own_conditions =
+            share.as_ref().map_or_else(|| Some(conditions.clone()), |share| share.conditions.clone());
+        if let Some(own) = &mut own_conditions {
+            for exclusion in exclusions {
+                if own.not.len() < EXCLUSIONS_MAX && !own.not.contains(&exclusion) {
+                    own.not.push(exclusion);
+                }
+            }
+        }
         let expression = share.map(|share| {
             SharedExpression::new(
                 port.place_route(action.clone(), host, conditions.clone(), (tier, own_rank)),

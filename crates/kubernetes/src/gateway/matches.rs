@@ -35,6 +35,12 @@ pub(super) fn matches_of_rule(rule: &Rule) -> &[Match] {
     if rule.matches.is_empty() { &*MATCH_ALL } else { &rule.matches }
 }
 
+/// Returns the text with which every path of a match begins.
+pub(super) fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> String {
+    let literal = path.clone().or_else(|| path_prefix.clone());
+    literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
+}
+
 /// Returns one small match that accepts at least the requests of all `rules`, or `None` if there is no rule.
 pub(super) fn covering_match<'a>(rules: impl Iterator<Item = &'a Rule>) -> Option<MatchSpec> {
     const SEGMENTS_MAX: usize = 16;

@@ -4,155 +4,197 @@
 //! the same host. The Gateway API prescribes that the second route wins, whatever the paths and ages. It therefore gets a higher
 //! [`Tier`]. The first route stays complete, so that its policies still apply if the second route is invalid or postponed.
 //!
-//! A route without host names competes by its paths with both. Each of its matches joins the highest tier that would otherwise take the
-//! match's requests. A route for other paths therefore does not change the order, and neither does another listener.
+//! A route without host names competes by its paths with both, which no single tier can express. Its matches are in the highest tier, and
+//! exclude the matches of lower tiers that would precede them by their paths.
 
 use std::{
     cell::OnceCell,
     collections::{BTreeMap, BTreeSet, HashMap},
 };
 
-use gogate_config::spec::MatchSpec;
+use gogate_config::spec::{ExclusionSpec, MatchSpec};
 
 use super::{
+    exclusions::{EXCLUSIONS_MAX, exclusion_of},
     hostnames::{covers, specificity},
-    matches::{is_catch_all, matches_of_rule, translate_match},
-    rules::has_shared_policies,
+    matches::{beginning_of, is_catch_all, matches_of_rule, specificity_of},
+    precedence::PathRank,
+    shared_hosts::valid_matches,
 };
 use crate::{
-    part::{
-        Tier,
-        values::{covers_conditions, literal_start},
-    },
-    resources::{
-        object::Object,
-        routes::{Match, Route},
-    },
+    part::{Tier, values::covers_conditions},
+    resources::{object::Object, routes::Route},
 };
 
-/// The node's port and the host name of a listener.
-type Place<'a> = (u16, &'a str);
+/// A match that more wildcard matches precede stays in the lowest tier. The other half of the exclusions is for denials.
+const PRECEDING_MATCHES_MAX: usize = EXCLUSIONS_MAX / 2;
 
-/// The routes for the host name of each listener.
+/// The routes for the host name of each listener, by the node's port and that name.
 #[derive(Default)]
-pub(super) struct RoutesByHost<'a>(HashMap<Place<'a>, HostRoutes<'a>>);
+pub(super) struct RoutesByHost<'a>(HashMap<(u16, &'a str), HostRoutes<'a>>);
 
-#[derive(Default)]
-struct HostRoutes<'a> {
-    /// The routes with host names, by the specificity of the name by which they select the host.
-    named: BTreeMap<u64, TierRoutes<'a>>,
+/// The routes of one host, by the specificity of the name by which they select the host. The key is `None` for routes without host names.
+type HostRoutes<'a> = BTreeMap<Option<u64>, Vec<&'a Object<Route>>>;
+
+/// The hosts that have several tiers, by the node's port and the host's name.
+pub(super) struct NamedHosts<'a>(HashMap<(u16, &'a str), NamedHost<'a>>);
+
+pub(super) struct NamedHost<'a> {
+    /// The routes with host names in each tier, beginning with the lowest tier.
+    tiers: Vec<Vec<&'a Object<Route>>>,
+    /// The tier of each of those routes, by its revision.
+    tier_by_revision: HashMap<u64, Tier>,
     unnamed: Vec<&'a Object<Route>>,
+    /// The tier of a match that accepts every request, if its route has no host names.
+    unnamed_catch_all_tier: Tier,
+    /// Whether a route of the highest tier accepts every request, so that the lower tiers receive none.
+    hides_lower_tiers: bool,
+    matches: OnceCell<Vec<NamedMatch<'a>>>,
 }
 
-#[derive(Default)]
-struct TierRoutes<'a> {
-    routes: Vec<&'a Object<Route>>,
-    /// The valid matches, by their path, their prefix or their expression.
-    matches: OnceCell<HashMap<String, Vec<MatchSpec>>>,
-}
-
-/// The tiers of each route at the hosts that have several, by the revision of the route.
-pub(super) struct NamedHosts<'a>(HashMap<u64, BTreeMap<Place<'a>, RouteTiers>>);
-
-/// The tiers of one route at one host.
-#[derive(Hash)]
-pub(super) struct RouteTiers {
-    /// The tier of all matches that `by_match` lacks.
+/// One valid match of a route with host names.
+struct NamedMatch<'a> {
+    route: &'a Object<Route>,
     tier: Tier,
-    /// The tiers of a route without host names, by the indexes of the rule and of its match.
-    by_match: Vec<Vec<Tier>>,
-    highest_of_host: Tier,
+    conditions: MatchSpec,
+    rank: PathRank,
+    beginning: String,
 }
 
-impl RouteTiers {
-    pub fn of_match(&self, rule_index: usize, match_index: usize) -> Tier {
-        self.by_match.get(rule_index).map_or(self.tier, |of_rule| of_rule[match_index])
-    }
-
-    pub fn all(&self) -> BTreeSet<Tier> {
-        self.by_match.iter().flatten().copied().chain(self.by_match.is_empty().then_some(self.tier)).collect()
-    }
-
-    /// Returns whether another route names the host more specifically. This applies to a TLSRoute, which has only one match.
-    pub fn is_outranked(&self) -> bool {
-        self.of_match(0, 0) < self.highest_of_host
-    }
+/// One match of a route, at a host with several tiers.
+pub(super) struct Contender<'s> {
+    pub route: &'s Object<Route>,
+    pub conditions: &'s MatchSpec,
+    pub rank: PathRank,
+    /// The rank among the routes of other namespaces, which is lower for an expression on a shared host.
+    pub shared_rank: PathRank,
+    pub merges_namespaces: bool,
 }
 
-fn matches_of<'a>(routes: &[&'a Object<Route>]) -> impl Iterator<Item = &'a Match> {
-    routes.iter().flat_map(|route| &route.spec.rules).flat_map(matches_of_rule)
+fn has_catch_all(routes: &[&Object<Route>]) -> bool {
+    routes.iter().flat_map(|route| &route.spec.rules).flat_map(matches_of_rule).any(is_catch_all)
 }
 
-fn path_of(MatchSpec { path, path_prefix, path_regex, .. }: &MatchSpec) -> &str {
-    path.as_deref().or(path_prefix.as_deref()).or(path_regex.as_deref()).unwrap_or_default()
+fn has_selective_match(route: &Object<Route>) -> bool {
+    !route.spec.rules.iter().flat_map(matches_of_rule).all(is_catch_all)
 }
 
-impl TierRoutes<'_> {
-    /// Returns whether one of these routes would receive all requests of a match from a lower tier. If the match `is_protected`, any of its
-    /// requests is enough.
-    fn would_take(&self, own: &MatchSpec, is_protected: bool) -> bool {
-        if is_protected && (own.path.is_some() || own.path_regex.is_some()) {
-            return true;
-        }
-        let by_path = self.matches.get_or_init(|| {
-            let mut by_path = HashMap::<_, Vec<_>>::new();
-            for (conditions, _) in matches_of(&self.routes).filter_map(|source| translate_match(source).ok())
-            {
-                by_path.entry(path_of(&conditions).to_owned()).or_default().push(conditions);
-            }
-            by_path
-        });
-        let at = |path: &str| by_path.get(path).into_iter().flatten();
-        let beginning = own.path_regex.as_deref().map_or_else(|| path_of(own).to_owned(), literal_start);
-        let shorter = beginning.match_indices('/').flat_map(|(end, _)| at(&beginning[..end]));
-        let is_prefix = |other: &&MatchSpec| other.path.is_none() && other.path_regex.is_none();
-        let is_equal = |other: &&MatchSpec| (&other.path, &other.path_regex) == (&own.path, &own.path_regex);
-        let same = at(path_of(own)).filter(|other| is_prefix(other) || is_equal(other));
-        shorter.filter(is_prefix).chain(same).any(|other| is_protected || covers_conditions(other, own))
-    }
+fn has_same_path(one: &MatchSpec, other: &MatchSpec) -> bool {
+    (&one.path, &one.path_prefix, &one.path_regex) == (&other.path, &other.path_prefix, &other.path_regex)
 }
 
-impl<'a> HostRoutes<'a> {
-    /// Returns the tiers of each route, or nothing if the host has only one tier.
-    fn tiers(&self, host: &str) -> Vec<(&'a Object<Route>, RouteTiers)> {
-        // The catch-all of a route that names the host precedes a catch-all without host names, which is usually a default page.
-        let has_catch_all = |routes: &[&Object<Route>]| matches_of(routes).any(is_catch_all);
-        let needs_default_tier = self.named.len() == 1
-            && has_catch_all(&self.unnamed)
-            && self.named.get(&specificity(host)).is_some_and(|exact| has_catch_all(&exact.routes));
-        let first = usize::from(needs_default_tier);
-        if first + self.named.len() <= 1 {
-            return Vec::new();
-        }
-        let tiers = Vec::from_iter((first..).map(Tier::above).zip(&self.named));
-        let highest_of_host = Tier::above(first + self.named.len() - 1);
-        let tier_of_match = |source: &Match, is_protected: bool| {
-            let (own, _) = translate_match(source).ok()?;
-            let takes_requests =
-                |(own_specificity, routes): (&u64, &TierRoutes<'_>)| match is_catch_all(source) {
-                    true => *own_specificity != specificity(host) && has_catch_all(&routes.routes),
-                    false => routes.would_take(&own, is_protected),
-                };
-            tiers.iter().rev().find(|(_, named)| takes_requests(*named)).map(|(tier, _)| *tier)
+impl NamedMatch<'_> {
+    /// Returns whether this match would receive some requests of `other` if both were in one tier. `beginning` is that of `other`.
+    fn precedes(&self, other: &Contender<'_>, beginning: &str) -> bool {
+        let is_foreign = !other.merges_namespaces && self.route.namespace() != other.route.namespace();
+        let is_older = self.route.seniority() < other.route.seniority();
+        // An expression takes no requests from the older routes of another namespace.
+        let is_restricted = is_foreign && !is_older && matches!(self.rank, PathRank::Regex);
+        let is_same_path = has_same_path(&self.conditions, other.conditions);
+        let order = |rank: PathRank, conditions: &MatchSpec, is_older: bool| {
+            (rank.value(), is_same_path.then(|| specificity_of(conditions)), is_older)
         };
-        let named = tiers.iter().flat_map(|&(tier, (_, own))| {
-            own.routes
-                .iter()
-                .map(move |route| (*route, RouteTiers { tier, by_match: Vec::new(), highest_of_host }))
-        });
-        let unnamed = self.unnamed.iter().map(|&route| {
-            let of_rule = |rule| {
-                let is_protected = has_shared_policies(route, rule);
-                Vec::from_iter(
-                    matches_of_rule(rule)
-                        .iter()
-                        .map(|source| tier_of_match(source, is_protected).unwrap_or_default()),
-                )
+        let other_rank = if is_foreign { other.shared_rank } else { other.rank };
+        (self.beginning.starts_with(beginning) || beginning.starts_with(&self.beginning))
+            && !is_restricted
+            && order(self.rank, &self.conditions, is_older) > order(other_rank, other.conditions, !is_older)
+    }
+}
+
+impl<'a> NamedHost<'a> {
+    /// Returns `None` if the routes of `host` need only one tier.
+    fn new(host: &str, mut routes: HostRoutes<'a>) -> Option<Self> {
+        let unnamed = routes.remove(&None).unwrap_or_default();
+        let is_host_named = routes.contains_key(&Some(specificity(host)));
+        let mut tiers = Vec::from_iter(routes.into_values());
+        // The catch-all of a route that names the host precedes a catch-all without host names, which is usually a default page.
+        if tiers.len() == 1 && is_host_named && has_catch_all(&unnamed) && has_catch_all(&tiers[0]) {
+            tiers.insert(0, Vec::new());
+        }
+        let [_, .., highest] = &tiers[..] else { return None };
+        let wildcards = &tiers[..tiers.len() - usize::from(is_host_named)];
+        let numbered = tiers.iter().enumerate();
+        Some(Self {
+            tier_by_revision: numbered
+                .flat_map(|(index, routes)| {
+                    routes.iter().map(move |route| (route.revision, Tier::above(index)))
+                })
+                .collect(),
+            unnamed_catch_all_tier: Tier::above(
+                wildcards.iter().rposition(|own| has_catch_all(own)).unwrap_or(0),
+            ),
+            hides_lower_tiers: has_catch_all(highest),
+            matches: OnceCell::new(),
+            unnamed,
+            tiers,
+        })
+    }
+
+    fn highest_tier(&self) -> Tier {
+        Tier::above(self.tiers.len() - 1)
+    }
+
+    fn matches(&self) -> &[NamedMatch<'a>] {
+        self.matches.get_or_init(|| {
+            let of_route = |&route: &&'a Object<Route>| {
+                let tier = self.tier_by_revision[&route.revision];
+                valid_matches(route).map(move |(_, conditions, rank)| NamedMatch {
+                    route,
+                    tier,
+                    beginning: beginning_of(&conditions),
+                    conditions,
+                    rank,
+                })
             };
-            let by_match = route.spec.rules.iter().map(of_rule).collect();
-            (route, RouteTiers { tier: Tier::default(), by_match, highest_of_host })
-        });
-        named.chain(unnamed).collect()
+            self.tiers.iter().flatten().flat_map(of_route).collect()
+        })
+    }
+
+    /// Returns the tier of a match, and the requests that the match leaves to lower tiers.
+    pub fn place(&self, own: &Contender<'_>) -> (Tier, Vec<ExclusionSpec>) {
+        let highest = self.highest_tier();
+        if let Some(tier) = self.tier_by_revision.get(&own.route.revision) {
+            return (*tier, Vec::new());
+        } else if *own.conditions == MatchSpec::default() {
+            return (self.unnamed_catch_all_tier, Vec::new());
+        } else if self.hides_lower_tiers {
+            return (highest, Vec::new());
+        }
+        let beginning = beginning_of(own.conditions);
+        let preceding = self.matches().iter().filter(|other| other.precedes(own, &beginning));
+        let (lower, equal): (Vec<_>, Vec<_>) = preceding.partition(|other| other.tier < highest);
+        let covers = |other: &&NamedMatch<'_>| {
+            has_same_path(&other.conditions, own.conditions)
+                && covers_conditions(&other.conditions, own.conditions)
+        };
+        // An exclusion would move the match ahead of an older one that is otherwise equal.
+        if equal.iter().any(covers) {
+            (highest, Vec::new())
+        } else if lower.len() > PRECEDING_MATCHES_MAX || lower.iter().any(covers) {
+            (Tier::default(), Vec::new())
+        } else {
+            (highest, lower.iter().map(|other| exclusion_of(&other.conditions)).collect())
+        }
+    }
+
+    /// Returns the group of routes with which the expressions of `route` share the host. The routes with host names form one group for
+    /// each tier, and a further group has all routes.
+    pub fn sharing_group_of(&self, route: &Object<Route>) -> Tier {
+        self.tier_by_revision.get(&route.revision).copied().unwrap_or(Tier::HIGHEST)
+    }
+
+    /// Returns the [groups](Self::sharing_group_of) whose expressions compete with `route`.
+    pub fn sharing_groups_with(&self, route: &Object<Route>) -> Vec<Tier> {
+        let own = self.tier_by_revision.get(&route.revision);
+        let is_hidden = own.is_none() && self.hides_lower_tiers && !has_selective_match(route);
+        let tiers = (0..self.tiers.len() - usize::from(is_hidden)).map(Tier::above);
+        tiers.filter(|tier| own.is_none_or(|own| own == tier)).chain([Tier::HIGHEST]).collect()
+    }
+
+    /// Returns whether another route names the host more specifically than the TLSRoute `route` does.
+    pub fn outranks(&self, route: &Object<Route>) -> bool {
+        *self.tier_by_revision.get(&route.revision).unwrap_or(&self.unnamed_catch_all_tier)
+            < self.highest_tier()
     }
 }
 
@@ -161,33 +203,53 @@ impl<'a> RoutesByHost<'a> {
     pub fn add(&mut self, route: &'a Object<Route>, node_port: u16, host: &'a str) {
         let names = &route.spec.hostnames;
         let own = names.iter().filter(|name| covers(name, host)).map(|name| specificity(name)).max();
-        if host.is_empty() || own.is_none() && !names.is_empty() {
-            return;
+        if !host.is_empty() && (own.is_some() || names.is_empty()) {
+            self.0.entry((node_port, host)).or_default().entry(own).or_default().push(route);
         }
-        let HostRoutes { named, unnamed } = self.0.entry((node_port, host)).or_default();
-        own.map_or(unnamed, |own| &mut named.entry(own).or_default().routes).push(route);
     }
 
     pub fn into_tiers(self) -> NamedHosts<'a> {
-        let mut by_revision = HashMap::<_, BTreeMap<_, _>>::new();
-        for (place @ (_, host), routes) in self.0 {
-            for (route, tiers) in routes.tiers(host) {
-                by_revision.entry(route.revision).or_default().insert(place, tiers);
-            }
-        }
-        NamedHosts(by_revision)
+        let hosts = self.0.into_iter();
+        NamedHosts(
+            hosts.filter_map(|(place, routes)| Some((place, NamedHost::new(place.1, routes)?))).collect(),
+        )
     }
 }
 
+/// The effect of the other routes of one host on the translation of a route.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum HostInput {
+    Named(Tier),
+    Unnamed {
+        catch_all_tier: Tier,
+        highest_tier: Tier,
+        /// The number and the highest revision of the routes with host names, if the route may have to exclude some of their matches.
+        named_routes: Option<(usize, Option<u64>)>,
+    },
+}
+
 impl<'a> NamedHosts<'a> {
-    /// Returns the inputs that the other routes add to the translation of `route`.
-    pub fn inputs_of(&self, route: &Object<Route>) -> Option<&BTreeMap<Place<'a>, RouteTiers>> {
-        self.0.get(&route.revision)
+    /// Returns the inputs that each host adds to the translation of its routes, by the revision of the route.
+    pub fn inputs(&self) -> HashMap<u64, BTreeSet<(u16, &'a str, HostInput)>> {
+        let mut inputs = HashMap::<_, BTreeSet<_>>::new();
+        for (&(node_port, name), host) in &self.0 {
+            let state = (host.tier_by_revision.len(), host.tier_by_revision.keys().copied().max());
+            let named =
+                host.tier_by_revision.iter().map(|(revision, tier)| (*revision, HostInput::Named(*tier)));
+            let unnamed = host.unnamed.iter().map(|route| {
+                let named_routes = (!host.hides_lower_tiers && has_selective_match(route)).then_some(state);
+                let (catch_all_tier, highest_tier) = (host.unnamed_catch_all_tier, host.highest_tier());
+                (route.revision, HostInput::Unnamed { catch_all_tier, highest_tier, named_routes })
+            });
+            for (revision, input) in named.chain(unnamed) {
+                inputs.entry(revision).or_default().insert((node_port, name, input));
+            }
+        }
+        inputs
     }
 
-    pub fn tiers_at(&self, route: &Object<Route>, node_port: u16, host: &'a str) -> &RouteTiers {
-        static LOWEST: RouteTiers =
-            RouteTiers { tier: Tier::LOWEST, by_match: Vec::new(), highest_of_host: Tier::LOWEST };
-        self.inputs_of(route).and_then(|all| all.get(&(node_port, host))).unwrap_or(&LOWEST)
+    /// Returns `None` unless the host has several tiers.
+    pub fn get<'s>(&'s self, node_port: u16, host: &'a str) -> Option<&'s NamedHost<'a>> {
+        self.0.get(&(node_port, host))
     }
 }

@@ -1,6 +1,6 @@
 //! Decides whether an object may refer to, or attach to, an object in another namespace.
 
-use gogate_config::spec::Credential;
+use gogate_config::{references::SECRET_BYTES_MAX, spec::Credential};
 use kube::core::{Selector, SelectorExt};
 
 use crate::{
@@ -68,18 +68,38 @@ pub(super) fn resolve_ca_bundle(
     wrong_kind_reason: &'static str,
 ) -> Result<CaBundle, Failure> {
     let invalid = |message| Failure::new("InvalidCACertificateRef", message);
+    let find = |reference| {
+        resolve(builder.snapshot, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind_reason)
+    };
+    let found: Vec<_> = references.iter().map(find).collect();
     let (mut sources, mut invalid_reference) = (Vec::new(), None);
-    for reference in references {
-        let source =
-            resolve(builder.snapshot, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind_reason);
-        match source.and_then(|id| builder.check_ca_source(&id).map(|()| id).map_err(invalid)) {
-            Ok(id) => sources.push(id),
+    for source in &found {
+        match source.clone().and_then(|id| Ok((builder.ca_bytes(&id).map_err(invalid)?, id))) {
+            Ok(source) => sources.push(source),
             Err(failure) => _ = invalid_reference.get_or_insert(failure),
         }
     }
+    // The certificates are joined with line breaks.
+    while sources.len() > 1 && sources.iter().map(|(bytes, _)| bytes + 1).sum::<usize>() > SECRET_BYTES_MAX {
+        let largest = (0..sources.len()).max_by_key(|index| sources[*index].0).unwrap_or_default();
+        let (_, id) = sources.remove(largest);
+        let limit = SECRET_BYTES_MAX >> 10;
+        invalid_reference.get_or_insert(invalid(format!(
+            "with {id}, the CA certificates would exceed {limit} KiB; remove unused certificates"
+        )));
+    }
     match invalid_reference {
-        Some(failure) if sources.is_empty() => Err(failure),
-        _ => Ok(CaBundle { stored: builder.add_ca_bundle(&sources).map_err(invalid)?, invalid_reference }),
+        Some(failure) if sources.is_empty() => {
+            let ids = Vec::from_iter(found.into_iter().flatten());
+            builder
+                .retained_secret(&ids)
+                .map(|stored| CaBundle { stored, invalid_reference: None })
+                .ok_or(failure)
+        }
+        _ => {
+            let ids = Vec::from_iter(sources.into_iter().map(|(_, id)| id));
+            Ok(CaBundle { stored: builder.add_ca_bundle(&ids).map_err(invalid)?, invalid_reference })
+        }
     }
 }
 

@@ -28,7 +28,7 @@ use crate::{
 /// A prefix has at most this many characters. The limit keeps a long expression below the expressions of the oldest namespace.
 const PATH_LENGTH_MAX: usize = 1024;
 
-/// The routes of each host, by the node's port, the host's name and the tier.
+/// The routes of each host, by the node's port, the host's name and the [group](super::named_hosts::NamedHost::sharing_group_of).
 #[derive(Default)]
 pub(super) struct SharedHosts<'a>(HashMap<(u16, &'a str, Tier), SharedHost<'a>>);
 
@@ -193,7 +193,7 @@ impl<'a> SharedHost<'a> {
 
 /// Returns the path as it is written, the conditions and the rank of each match. Invalid matches are left out, because they receive no
 /// requests.
-fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
+pub(super) fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
     route.spec.rules.iter().flat_map(matches_of_rule).filter_map(|source| {
         let (conditions, rank) = translate_match(source).ok()?;
         has_valid_regexes(&conditions).then_some((source.path.value.as_str(), conditions, rank))

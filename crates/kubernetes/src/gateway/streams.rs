@@ -60,7 +60,7 @@ pub(super) fn add_destinations<'a>(
             continue;
         }
         if !port.streams.contains_key(host)
-            && !named_hosts.tiers_at(route, port.node_port, host).is_outranked()
+            && !named_hosts.get(port.node_port, host).is_some_and(|named| named.outranks(route))
         {
             resolver.builder.claim_server_name(&port.listener_name, host);
             port.streams

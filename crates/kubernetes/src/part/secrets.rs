@@ -179,14 +179,11 @@ impl<'a> PartBuilder<'a> {
         Ok(name)
     }
 
-    /// Fails if a Secret or ConfigMap is missing, or has no valid `ca.crt`. An object that the controller may not read passes, because the
-    /// gateway may still have its certificates.
-    pub fn check_ca_source(&mut self, id: &ObjectId) -> Result<(), String> {
-        match self.contents(id) {
-            Ok(source) => source.spec.ca_bundle().map(drop).map_err(|problem| format!("{id}: {problem}")),
-            Err(_) if self.rejections.is_forbidden(id) => Ok(()),
-            Err(problem) => Err(problem),
-        }
+    /// Returns the size of the key `ca.crt` of a Secret or ConfigMap. Fails if the object cannot be read, or if that key is invalid.
+    pub fn ca_bytes(&mut self, id: &ObjectId) -> Result<usize, String> {
+        let contents = &self.contents(id)?.spec;
+        contents.ca_bundle().map_err(|problem| format!("{id}: {problem}"))?;
+        Ok(contents.value("ca.crt")?.len())
     }
 
     /// Stores the CA certificates in the key `ca.crt` of several Secrets or ConfigMaps as one bundle.

@@ -24,8 +24,6 @@ const MANY_RAISED_ROUTES: usize = 3000;
 pub(crate) struct Tier(u64);
 
 impl Tier {
-    pub const LOWEST: Self = Self(0);
-
     /// The gateway accepts a `path_rank` of up to 1,000,000.
     pub const HIGHEST: Self = Self(49);
 

@@ -153,11 +153,18 @@ fn an_invalid_ca_reference_leaves_the_other_cas_in_use() {
     let mut cluster = Cluster::new();
     cluster.tls_secret("shop/tls");
     cluster.add(Kind::ConfigMap, "shop/broken", "data: { ca.crt: typo }");
+    let root = rcgen::generate_simple_self_signed(["root.test".to_owned()]).unwrap().cert.pem();
+    cluster.add(
+        Kind::ConfigMap,
+        "shop/large",
+        &json!({ "data": { "ca.crt": root.repeat(200) } }).to_string(),
+    );
     cluster.route("shop/web", "[{ backendRefs: [{ name: old, port: 80 }] }]");
     let own = json!({ "kind": "Secret", "name": "tls" });
     let others = [
         json!({ "kind": "ConfigMap", "name": "missing" }),
         json!({ "kind": "ConfigMap", "name": "broken" }),
+        json!({ "kind": "ConfigMap", "name": "large" }),
         json!({ "kind": "ConfigMap", "name": "without-grant", "namespace": "blog" }),
     ];
     for other in others {

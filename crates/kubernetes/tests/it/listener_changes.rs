@@ -8,9 +8,14 @@ use gogate_kubernetes::{
     status::Warning,
     translate::{Translation, Translator},
 };
+use rand::{
+    SeedableRng,
+    rngs::StdRng,
+    seq::{IndexedRandom, SliceRandom},
+};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, only_entry, rank_for_path};
+use crate::harness::{Cluster, only_entry, rank_for_path, seeds};
 
 fn listener(name: &str, hostname: &str) -> Value {
     let tls = json!({ "certificateRefs": [{ "name": "tls" }] });
@@ -156,6 +161,33 @@ fn a_named_route_for_another_path_does_not_change_the_order_of_other_routes() {
     for (r#type, path) in [("PathPrefix", "/news"), ("Exact", "/api/status"), ("PathPrefix", "/ap")] {
         add_route(&mut cluster, "blog/news", "Gateway", &["app.shop.test"], &[rule(r#type, path)]);
         assert_eq!(targets(&cluster, urls), expected, "{path}");
+    }
+}
+
+#[test]
+fn a_third_route_that_does_not_match_a_request_never_changes_its_target() {
+    let rules = [
+        rule("PathPrefix", "/"),
+        rule("PathPrefix", "/api"),
+        protected_rule("/api"),
+        rule("PathPrefix", "/api/admin"),
+        rule("Exact", "/api/login"),
+        rule("RegularExpression", "/api/.*"),
+    ];
+    let names: [&[&str]; 3] = [&[], &["app.shop.test"], &["*.shop.test"]];
+    let urls = ["app.shop.test/", "app.shop.test/api", "app.shop.test/api/admin", "app.shop.test/api/login"];
+    for seed in seeds(150) {
+        let (mut cluster, mut random) = (cluster(), StdRng::seed_from_u64(seed));
+        set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+        let mut kinds = names;
+        kinds.shuffle(&mut random);
+        for (name, hostnames) in ["shop/first", "shop/second"].into_iter().zip(kinds) {
+            let own = Vec::from_iter(rules.choose(&mut random).cloned());
+            add_route(&mut cluster, name, "Gateway", hostnames, &own);
+        }
+        let before = targets(&cluster, urls);
+        add_route(&mut cluster, "blog/third", "Gateway", kinds[2], &[rule("PathPrefix", "/news")]);
+        assert_eq!(targets(&cluster, urls), before, "seed {seed}: {}", cluster.document()["routes"]);
     }
 }
 
@@ -391,6 +423,11 @@ fn a_namespace_with_too_many_routes_for_all_listeners_loses_only_the_last_listen
     }
     let listeners = (0..60).map(|number| listener(&format!("l{number}"), &format!("c{number}.test")));
     set_listeners(&mut cluster, &Vec::from_iter(listeners));
+    cluster.grant("blog", "HTTPRoute", "Service");
+    let mut forwarding = rule("PathPrefix", "/");
+    forwarding["backendRefs"][0]["namespace"] = json!("blog");
+    add_route(&mut cluster, "shop/open", "Gateway", &["c59.test"], &[forwarding]);
+    add_route(&mut cluster, "blog/admin", "Gateway", &["c59.test"], &[protected_rule("/admin")]);
     // The limit of the part is not applied here, so that only the limit of the namespace has an effect.
     let Cluster { snapshot, settings, .. } = &cluster;
     let Translation { part, feedback } = Translator { snapshot, settings, shared_policies: &BTreeSet::new() }
@@ -400,9 +437,17 @@ fn a_namespace_with_too_many_routes_for_all_listeners_loses_only_the_last_listen
         matches.filter(|own| own.host.as_deref() == Some(host)).count()
     };
     assert_eq!(["c0.test", "c55.test", "c56.test"].map(count), [800, 800, 0]);
+    let mut forwarded = part
+        .document
+        .routes
+        .iter()
+        .filter(|route| route.service.is_some())
+        .filter_map(|route| route.r#match.as_ref());
+    let open = forwarded.find(|own| own.host.as_deref() == Some("c59.test")).unwrap();
+    assert_eq!(Vec::from_iter(open.not.iter().map(|own| own.path_regex.as_deref())), [Some("/(?:admin).*")]);
     assert_eq!(
         feedback.warnings.iter().filter(|own| own.message.contains("all of its listeners")).count(),
-        8
+        9
     );
 }
 
