@@ -247,7 +247,7 @@ fn translate_for_parent<'a>(
             } else {
                 Tier::HIGHEST
             };
-            http::deny_protected_rules(route, denied, port, tier, adjustments);
+            http::deny_protected_rules(route, (denied, attachment.parent), port, tier, adjustments);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

@@ -14,7 +14,7 @@ use super::{
     listeners::ResolvedListener,
     matches::has_expression,
     references::admits_namespace,
-    rules::has_shared_policies,
+    rules::is_protected,
 };
 use crate::{
     part::{PartBuilder, Rejections, limits::RouteQuota},
@@ -65,7 +65,7 @@ impl<'a> Attachment<'a> {
             self.denied_hostnames.extend(removed.iter().map(|&receiver| DeniedHostname {
                 receiver,
                 hostname: &gateway.listeners[receiver].spec.hostname,
-                cause: DenialCause::UnusableListener,
+                cause: DenialCause::Detached,
             }));
         }
         !removed.is_empty()
@@ -154,10 +154,6 @@ impl<'a> ParentIndex<'a> {
         }
         attachments
     }
-}
-
-fn is_protected(route: &Object<Route>) -> bool {
-    route.spec.rules.iter().any(|rule| has_shared_policies(route, rule))
 }
 
 /// Detaches the routes of each namespace from the listeners that exceed the limits on `copies`. `attachments` has those of each of the `routes`.
@@ -277,15 +273,19 @@ fn exposed_hostnames<'a>(
         let (receiver, listener) = wider.max_by_key(|(_, other)| specificity(&other.spec.hostname))?;
         let would_serve =
             absent.is_entitled && listener.spec.hostname != hostname && admits(absent.owner, absent.spec);
-        let cause = match (is_served(receiver), would_serve) {
-            (false, true) => DenialCause::ListenerOutage,
-            (false, false) => DenialCause::UnusableListener,
-            (true, true) if route.spec.hostnames.is_empty() => DenialCause::WiderHost,
-            (true, _) => return None,
+        let names = &route.spec.hostnames;
+        let causes = match (is_served(receiver), would_serve) {
+            (false, true) => &[DenialCause::ListenerOutage][..],
+            (false, false) => &[DenialCause::UnusableListener],
+            (true, true) if names.is_empty() => {
+                &[DenialCause::WiderHost, DenialCause::WiderHostBehindNamedRoutes]
+            }
+            (true, true) => &[DenialCause::WiderHostBehindNamedRoutes],
+            (true, false) => &[],
         };
-        Some(DeniedHostname { receiver, hostname, cause })
+        Some(causes.iter().map(move |&cause| DeniedHostname { receiver, hostname, cause }))
     };
-    gateway.absent_listeners.iter().filter(is_selected).filter_map(expose).collect()
+    gateway.absent_listeners.iter().filter(is_selected).filter_map(expose).flatten().collect()
 }
 
 fn select_listeners(

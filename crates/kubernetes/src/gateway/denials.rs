@@ -16,10 +16,16 @@ use super::{
     hostnames::covering_names,
     matches::beginning_of,
     precedence::PathRank,
+    references::resolve,
+    rules::has_shared_policies,
 };
 use crate::{
     part::{PartBuilder, RouteOutcome, Tier, names::derived_name, namespaces_of, values::fixed_response},
-    resources::{ObjectId, object::Object, routes::Route},
+    resources::{
+        Kind, ObjectId, Snapshot,
+        object::{Object, Owner},
+        routes::Route,
+    },
     status::{Feedback, Warning},
 };
 
@@ -34,6 +40,8 @@ pub(super) struct Denial {
     /// Whether every request whose path has one of the `beginnings` is denied.
     is_unconditional: bool,
     pub cause: DenialCause,
+    /// The Gateway or ListenerSet whose routes keep their requests.
+    pub spared_parent: Option<ObjectId>,
 }
 
 /// The reason why a protected rule is not served.
@@ -43,11 +51,16 @@ pub(super) enum DenialCause {
     Route,
     /// The route's listener is not served. If that listener worked, no other listener would receive the denied requests.
     ListenerOutage,
-    /// The requests belong to a listener that cannot serve the route, so that they are denied only on the way to the route's Services.
+    /// The route's listener could not serve the route even if it worked, so the requests belong to another listener.
     UnusableListener,
+    /// The listener works, but a limit keeps the route's namespace from it.
+    Detached,
     /// The route's listener is not served, and a wider listener serves the route under its own host name. Only the routes that name the
     /// absent listener's host precede it there.
     WiderHost,
+    /// Like `WiderHost`, but the routes that name the host would precede the route on its own listener too. Only those that are not attached
+    /// to that listener's object are therefore denied.
+    WiderHostBehindNamedRoutes,
 }
 
 /// Returns a route that responds with 500 to the requests of `route`.
@@ -74,7 +87,7 @@ impl Denial {
         let is_unconditional =
             texts.is_some() && methods.is_empty() && headers.is_empty() && query.is_empty();
         let beginnings = texts.unwrap_or_else(|| vec![beginning_of(&conditions)]);
-        Self { response, rank, beginnings, is_unconditional, cause: DenialCause::Route }
+        Self { response, rank, beginnings, is_unconditional, cause: DenialCause::Route, spared_parent: None }
     }
 
     /// Returns whether a route for the same or a wider host may receive some of the denied requests. `beginning` is that of the route.
@@ -128,7 +141,9 @@ pub(super) fn apply(
     }
     let mut by_place = HashMap::<_, Vec<_>>::new();
     for &(owner, denial @ Denial { response, cause, .. }) in denials {
-        let host_count = if *cause == DenialCause::WiderHost { 1 } else { usize::MAX };
+        let is_served_on_wider_host =
+            matches!(cause, DenialCause::WiderHost | DenialCause::WiderHostBehindNamedRoutes);
+        let host_count = if is_served_on_wider_host { 1 } else { usize::MAX };
         let places =
             || covering_names(host_of(response)).take(host_count).map(|host| (&response.listeners, host));
         let mut neighbours = places().filter_map(|place| namespaces.get(&place)).flatten();
@@ -142,10 +157,22 @@ pub(super) fn apply(
             DenialCause::ListenerOutage => {
                 outage_counts[&(owner.namespace(), &response.listeners)] > EXCLUSIONS_MAX || is_alone()
             }
-            DenialCause::UnusableListener | DenialCause::WiderHost => false,
+            DenialCause::UnusableListener
+            | DenialCause::Detached
+            | DenialCause::WiderHost
+            | DenialCause::WiderHostBehindNamedRoutes => false,
         };
         if !denies_all_namespaces || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added)) {
-            places().for_each(|place| by_place.entry((namespace, place)).or_default().push(denial));
+            let mut affected = BTreeSet::from([namespace]);
+            // The owners of the Services rely on this protection. A mistake in the route itself must not close their routes, however.
+            if !matches!(cause, DenialCause::Route | DenialCause::UnusableListener) {
+                affected.extend(granting_namespaces(builder.snapshot, owner).map(Some));
+            }
+            for key in
+                affected.into_iter().flat_map(|namespace| places().map(move |place| (namespace, place)))
+            {
+                by_place.entry(key).or_default().push(denial);
+            }
         }
     }
 
@@ -157,8 +184,16 @@ pub(super) fn apply(
             related.into_iter().filter_map(|namespace| by_place.get(&(namespace, place))).flatten();
         let mut conditions = route.spec.r#match.clone().unwrap_or_default();
         let beginning = beginning_of(&conditions);
-        let reaching = candidates.filter(|denial| denial.reaches(&route.spec, &beginning));
-        let reaching: Vec<_> = reaching.take(EXCLUSIONS_MAX + 1).collect();
+        let reaching = candidates.filter(|denial| {
+            let is_spared =
+                |(owner, parent): (&Owner, &ObjectId)| has_parent(builder.snapshot, &owner.id, parent);
+            denial.reaches(&route.spec, &beginning)
+                && !route.owner.as_deref().zip(denial.spared_parent.as_ref()).is_some_and(is_spared)
+        });
+        // A denial can be filed under several of the route's namespaces.
+        let mut names = HashSet::new();
+        let reaching: Vec<_> =
+            reaching.filter(|denial| names.insert(&denial.response.name)).take(EXCLUSIONS_MAX + 1).collect();
         if reaching.is_empty() {
             continue;
         }
@@ -172,6 +207,21 @@ pub(super) fn apply(
         builder.replace_route(index, denying(&route.spec), Vec::from_iter(remainder));
     }
     feedback.warnings.extend(fully_denied.into_iter().cloned().map(excess_warning));
+}
+
+fn has_parent(snapshot: &Snapshot, route: &ObjectId, parent: &ObjectId) -> bool {
+    let object = snapshot.routes.get(&route.kind).and_then(|of_kind| of_kind.get(&route.name));
+    let mut references = object.into_iter().flat_map(|own| &own.spec.parent_refs);
+    references.any(|own| own.target(Kind::Gateway, &route.name.namespace).as_ref() == Some(parent))
+}
+
+/// Returns the other namespaces to whose Services the protected rules of `route` may forward.
+fn granting_namespaces<'a>(snapshot: &Snapshot, route: &'a Object<Route>) -> impl Iterator<Item = &'a str> {
+    let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
+    let references = protected.flat_map(|rule| &rule.backend_refs).map(|backend| &backend.reference);
+    let granted =
+        references.filter(|own| resolve(snapshot, &route.id, own, &[Kind::Service], "InvalidKind").is_ok());
+    granted.filter_map(|own| own.namespace.as_deref())
 }
 
 fn excess_warning(object: ObjectId) -> Warning {

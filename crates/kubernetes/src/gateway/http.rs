@@ -22,7 +22,7 @@ use crate::{
         names::{derived_name, entry_name},
         values::fixed_response,
     },
-    resources::{object::Object, routes::Route},
+    resources::{Kind, gateway_api::Reference, object::Object, routes::Route},
 };
 
 /// The effects of one object on the other routes of its namespace, which apply once all routes are known.
@@ -86,10 +86,10 @@ pub(super) fn add_routes<'a>(
     }
 }
 
-/// Denies the paths of the protected rules of a route that cannot be served through the `denied` listener.
+/// Denies the paths of the protected rules of a route that cannot be served through the `denied` listener of its `parent`.
 pub(super) fn deny_protected_rules<'a>(
     route: &'a Object<Route>,
-    denied: &DeniedHostname<'a>,
+    (denied, parent): (&DeniedHostname<'a>, &Reference),
     port: &Port<'a>,
     tier: Tier,
     adjustments: &mut Adjustments,
@@ -101,9 +101,18 @@ pub(super) fn deny_protected_rules<'a>(
     let Some(conditions) = covering_match(protected) else { return };
     let label = format!("{}/unserved", route.id.name);
     for host in port.route_hosts(denied.hostname, &route.spec.hostnames) {
-        let name = entry_name(&label, &(&route.id, &port.listener_name, host));
+        let mut name = entry_name(&label, &(&route.id, &port.listener_name, host));
+        let mut spared_parent = None;
+        if denied.cause == DenialCause::WiderHostBehindNamedRoutes {
+            // The route is served under each host that it names below the absent listener's host name.
+            if route.spec.hostnames.iter().any(|own| own == host) {
+                continue;
+            }
+            (name, spared_parent) =
+                (derived_name(&name, "behind"), parent.target(Kind::Gateway, route.namespace()));
+        }
         let mut denial = denial(port, host, name, conditions.clone(), (tier, PathRank::Exact));
-        denial.cause = denied.cause;
+        (denial.cause, denial.spared_parent) = (denied.cause, spared_parent);
         adjustments.denials.push(denial);
     }
 }
@@ -140,7 +149,8 @@ impl<'a> Placement<'_, 'a> {
             self.shared_hosts.get(port.node_port, host, group).filter(|_| matches!(rank, PathRank::Regex));
         let share = shared.map(|shared| shared.share_of(route, conditions)).transpose();
         let own_rank = if let Ok(Some(Some(share))) = &share { share.rank } else { rank };
-        let contender = Contender { route, conditions, rank, shared_rank: own_rank, merges_namespaces };
+        let contender =
+            Contender { route, conditions, rank, shared_rank: own_rank, is_protected, merges_namespaces };
         let (tier, exclusions) = named_host.map(|named| named.place(&contender)).unwrap_or_default();
         let name = action.name.clone().unwrap_or_default();
         let denial_of =

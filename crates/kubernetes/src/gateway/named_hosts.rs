@@ -19,6 +19,7 @@ use super::{
     hostnames::{covers, specificity},
     matches::{beginning_of, is_catch_all, matches_of_rule, specificity_of},
     precedence::PathRank,
+    rules::is_protected,
     shared_hosts::valid_matches,
 };
 use crate::{
@@ -26,7 +27,8 @@ use crate::{
     resources::{object::Object, routes::Route},
 };
 
-/// A match that more wildcard matches precede stays in the lowest tier. The other half of the exclusions is for denials.
+/// If more wildcard matches precede a match, it moves to the lowest tier, or keeps their requests if it is protected. The other half of the
+/// exclusions is for denials.
 const PRECEDING_MATCHES_MAX: usize = EXCLUSIONS_MAX / 2;
 
 /// The routes for the host name of each listener, by the node's port and that name.
@@ -49,6 +51,8 @@ pub(super) struct NamedHost<'a> {
     unnamed_catch_all_tier: Tier,
     /// Whether a route of the highest tier accepts every request, so that the lower tiers receive none.
     hides_lower_tiers: bool,
+    /// Whether a route without host names may have to exclude a match of a lower tier.
+    needs_exclusions: bool,
     matches: OnceCell<Vec<NamedMatch<'a>>>,
 }
 
@@ -68,6 +72,7 @@ pub(super) struct Contender<'s> {
     pub rank: PathRank,
     /// The rank among the routes of other namespaces, which is lower for an expression on a shared host.
     pub shared_rank: PathRank,
+    pub is_protected: bool,
     pub merges_namespaces: bool,
 }
 
@@ -79,6 +84,11 @@ fn has_selective_match(route: &Object<Route>) -> bool {
     !route.spec.rules.iter().flat_map(matches_of_rule).all(is_catch_all)
 }
 
+/// Returns whether a path can have both beginnings.
+fn overlap(one: &str, other: &str) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}
+
 fn has_same_path(one: &MatchSpec, other: &MatchSpec) -> bool {
     (&one.path, &one.path_prefix, &one.path_regex) == (&other.path, &other.path_prefix, &other.path_regex)
 }
@@ -88,16 +98,20 @@ impl NamedMatch<'_> {
     fn precedes(&self, other: &Contender<'_>, beginning: &str) -> bool {
         let is_foreign = !other.merges_namespaces && self.route.namespace() != other.route.namespace();
         let is_older = self.route.seniority() < other.route.seniority();
-        // An expression takes no requests from the older routes of another namespace.
-        let is_restricted = is_foreign && !is_older && matches!(self.rank, PathRank::Regex);
+        // An expression competes with the older routes of another namespace as a prefix with its literal beginning would.
+        let own_rank = match self.rank {
+            PathRank::Regex if is_foreign && !is_older => {
+                PathRank::Prefix(self.beginning.trim_end_matches('/').len())
+            }
+            rank => rank,
+        };
         let is_same_path = has_same_path(&self.conditions, other.conditions);
         let order = |rank: PathRank, conditions: &MatchSpec, is_older: bool| {
             (rank.value(), is_same_path.then(|| specificity_of(conditions)), is_older)
         };
         let other_rank = if is_foreign { other.shared_rank } else { other.rank };
-        (self.beginning.starts_with(beginning) || beginning.starts_with(&self.beginning))
-            && !is_restricted
-            && order(self.rank, &self.conditions, is_older) > order(other_rank, other.conditions, !is_older)
+        overlap(&self.beginning, beginning)
+            && order(own_rank, &self.conditions, is_older) > order(other_rank, other.conditions, !is_older)
     }
 }
 
@@ -111,7 +125,7 @@ impl<'a> NamedHost<'a> {
         if tiers.len() == 1 && is_host_named && has_catch_all(&unnamed) && has_catch_all(&tiers[0]) {
             tiers.insert(0, Vec::new());
         }
-        let [_, .., highest] = &tiers[..] else { return None };
+        let (highest, lower) = tiers.split_last().filter(|(_, lower)| !lower.is_empty())?;
         let wildcards = &tiers[..tiers.len() - usize::from(is_host_named)];
         let numbered = tiers.iter().enumerate();
         Some(Self {
@@ -124,6 +138,8 @@ impl<'a> NamedHost<'a> {
                 wildcards.iter().rposition(|own| has_catch_all(own)).unwrap_or(0),
             ),
             hides_lower_tiers: has_catch_all(highest),
+            needs_exclusions: !has_catch_all(highest)
+                || lower.iter().flatten().any(|route| is_protected(route)),
             matches: OnceCell::new(),
             unnamed,
             tiers,
@@ -157,12 +173,14 @@ impl<'a> NamedHost<'a> {
             return (*tier, Vec::new());
         } else if *own.conditions == MatchSpec::default() {
             return (self.unnamed_catch_all_tier, Vec::new());
-        } else if self.hides_lower_tiers {
+        } else if !self.needs_exclusions {
             return (highest, Vec::new());
         }
         let beginning = beginning_of(own.conditions);
         let preceding = self.matches().iter().filter(|other| other.precedes(own, &beginning));
-        let (lower, equal): (Vec<_>, Vec<_>) = preceding.partition(|other| other.tier < highest);
+        let (mut lower, equal): (Vec<_>, Vec<_>) = preceding.partition(|other| other.tier < highest);
+        lower.retain(|other| !self.may_divert(other, own, &beginning));
+        lower.sort_by_key(|other| !is_protected(other.route));
         let covers = |other: &&NamedMatch<'_>| {
             has_same_path(&other.conditions, own.conditions)
                 && covers_conditions(&other.conditions, own.conditions)
@@ -170,11 +188,44 @@ impl<'a> NamedHost<'a> {
         // An exclusion would move the match ahead of an older one that is otherwise equal.
         if equal.iter().any(covers) {
             (highest, Vec::new())
-        } else if lower.len() > PRECEDING_MATCHES_MAX || lower.iter().any(covers) {
+        } else if lower.len() > PRECEDING_MATCHES_MAX && !own.is_protected || lower.iter().any(covers) {
             (Tier::default(), Vec::new())
         } else {
-            (highest, lower.iter().map(|other| exclusion_of(&other.conditions)).collect())
+            (
+                highest,
+                lower
+                    .iter()
+                    .take(PRECEDING_MATCHES_MAX)
+                    .map(|other| exclusion_of(&other.conditions))
+                    .collect(),
+            )
         }
+    }
+
+    /// Returns whether the requests that `own` leaves to the match `lower` would reach a higher tier instead. If that affects only some of
+    /// these requests, it counts only if they would lose their protection. An open match always leaves the requests of a protected route.
+    /// `beginning` is that of `own`.
+    fn may_divert(&self, lower: &NamedMatch<'_>, own: &Contender<'_>, beginning: &str) -> bool {
+        if is_protected(lower.route) && !own.is_protected {
+            return false;
+        }
+        let common = if beginning.len() > lower.beginning.len() { beginning } else { &lower.beginning };
+        let loses_protection = own.is_protected && !is_protected(lower.route);
+        let takes_all = |other: &NamedMatch<'_>| {
+            let rest = common.strip_prefix(&other.beginning);
+            other.conditions.path.is_none()
+                && other.conditions.path_regex.is_none()
+                && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+                && [own.conditions, &lower.conditions]
+                    .iter()
+                    .any(|narrow| covers_conditions(&other.conditions, narrow))
+        };
+        let mut higher = self.matches().iter().filter(|other| other.tier > lower.tier);
+        // A match that precedes `own` receives its requests with or without the exclusion.
+        higher.any(|other| {
+            takes_all(other)
+                || loses_protection && overlap(&other.beginning, common) && !other.precedes(own, beginning)
+        })
     }
 
     /// Returns the group of routes with which the expressions of `route` share the host. The routes with host names form one group for
@@ -237,7 +288,7 @@ impl<'a> NamedHosts<'a> {
             let named =
                 host.tier_by_revision.iter().map(|(revision, tier)| (*revision, HostInput::Named(*tier)));
             let unnamed = host.unnamed.iter().map(|route| {
-                let named_routes = (!host.hides_lower_tiers && has_selective_match(route)).then_some(state);
+                let named_routes = (host.needs_exclusions && has_selective_match(route)).then_some(state);
                 let (catch_all_tier, highest_tier) = (host.unnamed_catch_all_tier, host.highest_tier());
                 (route.revision, HostInput::Unnamed { catch_all_tier, highest_tier, named_routes })
             });

@@ -122,15 +122,13 @@ pub(super) fn apply(
     in_order.sort_by_cached_key(|(_, own)| positions.get(&own.route.name));
     let mut by_place = HashMap::<_, Vec<_>>::new();
     for (owner, own) in in_order {
-        by_place
-            .entry((
-                owner.namespace(),
-                &own.route.listeners,
-                own.conditions.host.as_ref(),
-                Tier::of(&own.conditions),
-            ))
-            .or_default()
-            .push(own);
+        // The expression of a route without host names also competes with the lower tiers.
+        let tier = Tier::of(&own.conditions);
+        let lowest = if owner.spec.hostnames.is_empty() { Tier::default() } else { tier };
+        for tier in lowest.up_to(tier) {
+            let place = (owner.namespace(), &own.route.listeners, own.conditions.host.as_ref(), tier);
+            by_place.entry(place).or_default().push(own);
+        }
     }
     let (mut seen_regexes, mut used_exclusions, mut warnings) =
         (HashSet::new(), HashMap::<_, usize>::new(), HashSet::new());

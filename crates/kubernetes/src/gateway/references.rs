@@ -81,7 +81,11 @@ pub(super) fn resolve_ca_bundle(
     }
     // The certificates are joined with line breaks.
     while sources.len() > 1 && sources.iter().map(|(bytes, _)| bytes + 1).sum::<usize>() > SECRET_BYTES_MAX {
-        let largest = (0..sources.len()).max_by_key(|index| sources[*index].0).unwrap_or_default();
+        // Another namespace must not displace the object's own certificates, unless these exceed the limit by themselves.
+        let rank = |(bytes, id): &(usize, ObjectId)| {
+            (*bytes > SECRET_BYTES_MAX, id.name.namespace != from.name.namespace, *bytes)
+        };
+        let largest = (0..sources.len()).max_by_key(|index| rank(&sources[*index])).unwrap_or_default();
         let (_, id) = sources.remove(largest);
         let limit = SECRET_BYTES_MAX >> 10;
         invalid_reference.get_or_insert(invalid(format!(

@@ -194,3 +194,7 @@ pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
         || has_backend_with_external_auth(rule)
         || rule.filters.iter().any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
 }
+
+pub(super) fn is_protected(route: &Object<Route>) -> bool {
+    route.spec.rules.iter().any(|rule| has_shared_policies(route, rule))
+}

@@ -32,6 +32,11 @@ impl Tier {
         Self(lower_tiers as u64).min(Self::HIGHEST)
     }
 
+    /// Returns this tier, `highest` and the tiers between them.
+    pub fn up_to(self, highest: Self) -> impl Iterator<Item = Self> {
+        (self.0..=highest.0).map(Self)
+    }
+
     pub fn of(conditions: &MatchSpec) -> Self {
         Self(conditions.path_rank.unwrap_or_default() / RANKS_PER_TIER)
     }

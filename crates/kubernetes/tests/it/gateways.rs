@@ -192,3 +192,25 @@ fn an_invalid_ca_reference_leaves_the_other_cas_in_use() {
         }
     }
 }
+
+#[test]
+fn the_ca_bundle_of_another_namespace_does_not_displace_that_of_the_gateway() {
+    let mut cluster = Cluster::new();
+    cluster.tls_secret("shop/tls");
+    cluster.grant("blog", "Gateway", "ConfigMap");
+    let root = rcgen::generate_simple_self_signed(["root.test".to_owned()]).unwrap().cert.pem();
+    for (name, kib) in [("shop/ca", 40), ("blog/ca", 25)] {
+        let data = json!({ "ca.crt": root.repeat((kib << 10) / root.len()) });
+        cluster.add(Kind::ConfigMap, name, &json!({ "data": data }).to_string());
+    }
+    let references = "[{ kind: ConfigMap, name: ca }, { kind: ConfigMap, name: ca, namespace: blog }]";
+    let tls =
+        format!("{{ frontend: {{ default: {{ validation: {{ caCertificateRefs: {references} }} }} }} }}");
+    cluster.add(
+        Kind::Gateway,
+        "shop/edge",
+        &format!("spec: {{ gatewayClassName: gogate, listeners: [{HTTPS}], tls: {tls} }}"),
+    );
+    let status = cluster.status(Kind::Gateway, "shop/edge")["listeners"][0].to_string();
+    assert!(status.contains("with ConfigMap blog/ca, the CA certificates would exceed 60 KiB"), "{status}");
+}

@@ -173,6 +173,7 @@ fn a_third_route_that_does_not_match_a_request_never_changes_its_target() {
         rule("PathPrefix", "/api/admin"),
         rule("Exact", "/api/login"),
         rule("RegularExpression", "/api/.*"),
+        rule("RegularExpression", "/api/admin/?.*"),
     ];
     let names: [&[&str]; 3] = [&[], &["app.shop.test"], &["*.shop.test"]];
     let urls = ["app.shop.test/", "app.shop.test/api", "app.shop.test/api/admin", "app.shop.test/api/login"];
@@ -181,13 +182,100 @@ fn a_third_route_that_does_not_match_a_request_never_changes_its_target() {
         set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
         let mut kinds = names;
         kinds.shuffle(&mut random);
-        for (name, hostnames) in ["shop/first", "shop/second"].into_iter().zip(kinds) {
+        let second = *["shop/second", "blog/second"].choose(&mut random).unwrap();
+        for (name, hostnames) in ["shop/first", second].into_iter().zip(kinds) {
             let own = Vec::from_iter(rules.choose(&mut random).cloned());
             add_route(&mut cluster, name, "Gateway", hostnames, &own);
         }
         let before = targets(&cluster, urls);
         add_route(&mut cluster, "blog/third", "Gateway", kinds[2], &[rule("PathPrefix", "/news")]);
         assert_eq!(targets(&cluster, urls), before, "seed {seed}: {}", cluster.document()["routes"]);
+    }
+}
+
+#[test]
+fn a_wildcard_route_does_not_divert_protected_requests_to_an_open_named_route() {
+    let many = Vec::from_iter((0..40).map(|number| rule("Exact", &format!("/{number}"))));
+    let wildcards =
+        [&[rule("RegularExpression", r".*\.php")][..], &[rule("PathPrefix", "/api/admin/a.php")], &many];
+    let mut expression = protected_rule("/");
+    expression["matches"][0]["path"] = json!({ "type": "RegularExpression", "value": "/[^/]+/admin/.*" });
+    for (wildcard, protected) in
+        wildcards.into_iter().flat_map(|own| [(own, protected_rule("/api/admin")), (own, expression.clone())])
+    {
+        let mut cluster = cluster();
+        set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+        add_route(&mut cluster, "shop/wildcard", "Gateway", &["*.shop.test"], wildcard);
+        add_route(&mut cluster, "shop/admin", "Gateway", &[], &[protected]);
+        add_route(&mut cluster, "shop/open", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/api")]);
+        assert_eq!(targets(&cluster, ["app.shop.test/api/admin/a.php"]), ["shop/admin"], "{}", wildcard[0]);
+    }
+}
+
+#[test]
+fn an_expression_without_host_names_precedes_the_wildcard_paths_of_its_namespace_on_a_shared_host() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "shop/web", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
+    add_route(&mut cluster, "shop/status", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/status")]);
+    add_route(&mut cluster, "blog/web", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/blog")]);
+    let mut php = protected_rule("/");
+    php["matches"][0]["path"] = json!({ "type": "RegularExpression", "value": r".*\.php" });
+    add_route(&mut cluster, "blog/php", "Gateway", &[], &[php]);
+    let routes = cluster.document()["routes"].as_array().cloned().unwrap();
+    let open =
+        routes.iter().filter(|route| route["match"]["path_prefix"] == "/blog" && route["policies"].is_null());
+    assert_eq!(Vec::from_iter(open.map(|route| &route["match"]["not"][0]["path_regex"])), [r".*\.php"]);
+    assert_eq!(targets(&cluster, ["app.shop.test/index.php"]), ["shop/web"]);
+}
+
+#[test]
+fn the_protection_of_another_teams_service_stays_closed_while_its_listener_does_not_work() {
+    for (is_granted, expected) in [(true, "500"), (false, "blog/web")] {
+        let (mut cluster, mut own, mut protected) =
+            (cluster(), listener("app", "app.shop.test"), protected_rule("/admin"));
+        if is_granted {
+            cluster.grant("blog", "HTTPRoute", "Service");
+        }
+        own["tls"]["certificateRefs"][0]["name"] = json!("typo");
+        let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
+        cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "spec": spec }).to_string());
+        protected["backendRefs"][0]["namespace"] = json!("blog");
+        add_route(&mut cluster, "shop/admin", "ListenerSet", &[], &[protected]);
+        add_route(&mut cluster, "blog/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
+        assert_eq!(targets(&cluster, ["app.shop.test/admin", "app.shop.test/"]), [expected, "blog/web"]);
+    }
+}
+
+#[test]
+fn a_named_catch_all_does_not_hand_a_protected_wildcard_path_to_an_open_route() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "shop/admin", "Gateway", &["*.shop.test"], &[protected_rule("/api/admin")]);
+    add_route(&mut cluster, "shop/open", "Gateway", &[], &[rule("PathPrefix", "/api")]);
+    add_route(&mut cluster, "blog/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
+    assert_eq!(
+        targets(&cluster, ["app.shop.test/api/admin", "app.shop.test/api"]),
+        ["blog/web", "shop/open"]
+    );
+}
+
+#[test]
+fn only_a_route_that_a_broken_listener_set_would_have_hidden_is_closed_for_a_protected_wildcard() {
+    let both = json!([{ "name": "edge" }, { "kind": "ListenerSet", "name": "edge" }]);
+    for (hostnames, path) in [(&[][..], "/"), (&["*.shop.test"], "/admin")] {
+        for (parents, expected) in [(json!([both[0]]), "500"), (both.clone(), "shop/open")] {
+            let (mut cluster, mut own) = (cluster(), listener("app", "app.shop.test"));
+            own["tls"]["certificateRefs"][0]["name"] = json!("typo");
+            let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
+            cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "spec": spec }).to_string());
+            let spec = json!({ "parentRefs": both, "hostnames": hostnames, "rules": [protected_rule(path)] });
+            cluster.add(Kind::HttpRoute, "shop/admin", &json!({ "spec": spec }).to_string());
+            let spec = json!({ "parentRefs": parents, "hostnames": ["app.shop.test"], "rules": [rule("PathPrefix", "/")] });
+            cluster.add(Kind::HttpRoute, "shop/open", &json!({ "spec": spec }).to_string());
+            let urls = ["app.shop.test/admin", "www.shop.test/admin"];
+            assert_eq!(targets(&cluster, urls), [expected, "shop/admin"], "{hostnames:?}, {parents}");
+        }
     }
 }
 
