@@ -216,7 +216,9 @@ impl Reader {
             Ok(None) => store.remove(&id),
             // A known object is retained.
             Err(kube::Error::Api(status)) if status.code == 403 => {
-                self.forbidden.borrow_mut().insert(id.clone());
+                if self.forbidden.borrow_mut().insert(id.clone()) {
+                    store.configuration_changed.notify_one();
+                }
             }
             Err(error) => {
                 self.mark_stale(id, None);

@@ -55,7 +55,7 @@ fn is_granted(snapshot: &Snapshot, from: &ObjectId, to: &ObjectId) -> bool {
 /// The stored CA certificates of the references that are valid.
 pub(super) struct CaBundle {
     pub stored: Credential,
-    /// The problem of the first reference that is left out.
+    /// The problem of the first reference that is left out, or that would be left out after a restart.
     pub invalid_reference: Option<Failure>,
 }
 
@@ -90,6 +90,14 @@ pub(super) fn resolve_ca_bundle(
         let limit = SECRET_BYTES_MAX >> 10;
         invalid_reference.get_or_insert(invalid(format!(
             "with {id}, the CA certificates would exceed {limit} KiB; remove unused certificates"
+        )));
+    }
+    // A stored bundle cannot be read back, so only a running controller can combine an unreadable CA with the readable ones.
+    let (unreadable, readable): (Vec<_>, Vec<_>) =
+        sources.iter().partition(|(_, id)| builder.rejections.is_forbidden(id));
+    if let Some((_, id)) = unreadable.first().filter(|_| !readable.is_empty()) {
+        invalid_reference.get_or_insert(invalid(format!(
+            "the controller may no longer read {id}, and will leave out its certificates after a restart; restore the permission"
         )));
     }
     match invalid_reference {
