@@ -82,6 +82,22 @@ fn an_open_connection_is_refused_only_after_its_client_ca_changes() {
 }
 
 #[test]
+fn an_open_connection_survives_another_ca_file_that_still_accepts_its_client() {
+    let site = TlsFixture::new();
+    let (other, both) = (Authority::new(site.folder.path(), "new"), site.folder.path().join("both.pem"));
+    fs::write(&both, [site.ca.file(), other.file()].map(|file| fs::read_to_string(file).unwrap()).concat())
+        .unwrap();
+    let keys = format!("certificates: [b], client_auth: required, client_ca_file: '{}'", both.display());
+    let gateway = Gateway::start(&with_client_ca(&site, &site.ca));
+    let mut client = connect(gateway.address(), &site.client_config(Some("a")), "b.example");
+    assert_eq!(get(&mut client, "b.example").0, 200);
+    gateway.publish(&yaml(&with_names(&site, &format!("b.example: {{ {keys} }}"))));
+    assert_eq!(get(&mut client, "b.example").0, 200);
+    gateway.publish(&with_client_ca(&site, &other));
+    assert_eq!(get(&mut client, "b.example").0, 421);
+}
+
+#[test]
 fn one_port_terminates_some_names_and_passes_others_through() {
     let site = TlsFixture::new();
     let inner =

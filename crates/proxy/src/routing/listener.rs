@@ -176,8 +176,12 @@ impl CompiledListener {
             if server_name == Some(&host) { wanted } else { server_name.and_then(|name| self.find(name)) };
         let may_share = wanted.map(std::ptr::from_ref) == selected.map(std::ptr::from_ref)
             || !wanted.into_iter().chain(selected).any(|entry| entry.is_isolated);
-        // The connection's own record is compared, because the document may have changed since the handshake.
-        may_share && tls.client_verification() == connection.client_verification.as_ref()
+        // The document may have changed since the handshake. Each request verifies the client again with the settings of its server name,
+        // which is sufficient if the handshake has asked for a certificate.
+        let verification = tls.client_verification();
+        may_share
+            && self.settings_of(selected).0.is_some_and(|own| own.client_verification() == verification)
+            && verification.is_some() == connection.client_verification.is_some()
     }
 
     /// Returns the error for a connection that is closed because its destination has no service.
