@@ -50,6 +50,8 @@ fn body_bytes(ingress: &Ingress<'_>) -> Result<u64, Denial> {
     let parse = |value: &str| {
         let digits = value.trim_end_matches(char::is_alphabetic);
         let suffix = value[digits.len()..].trim_end_matches(['b', 'B']);
+        // People also write the units of Kubernetes, such as `Mi`.
+        let suffix = suffix.strip_suffix('i').filter(|unit| !unit.is_empty()).unwrap_or(suffix);
         let exponent = ["", "k", "m", "g"].iter().position(|unit| unit.eq_ignore_ascii_case(suffix))?;
         digits.parse::<u64>().ok()?.checked_mul(1 << (10 * exponent))
     };

@@ -181,6 +181,13 @@ fn classify_nginx(name: &str, value: &str) -> Support {
         "enable-access-log" => Ignored("the node file configures the access log"),
         _ if name.contains("buffer") => Ignored("gogate streams bodies and sizes its own buffers"),
         "proxy-next-upstream-timeout" => Ignored("all attempts together are limited by `proxy-read-timeout`"),
+        // These are the names of nginx's directives, which people often mistake for annotations.
+        _ if name.starts_with("client") && name.ends_with("size") => {
+            Ignored("ingress-nginx ignores it too; use `proxy-body-size`")
+        }
+        _ if name.starts_with("client") && name.ends_with("timeout") => {
+            Ignored("ingress-nginx ignores it too")
+        }
 
         _ if contains_any(name, ACCESS_WORDS) => Unsupported(
             "it is not supported and may restrict access; check its spelling, or replace it with `gogate.dev/policies`",

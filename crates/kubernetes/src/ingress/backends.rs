@@ -132,12 +132,17 @@ pub(super) fn options(builder: &mut PartBuilder<'_>, ingress: &Ingress<'_>) -> R
     let (is_grpc, has_tls) = match ingress.text("backend-protocol").map(str::to_ascii_uppercase).as_deref() {
         None | Some("HTTP") => (false, false),
         Some("HTTPS") => (false, true),
+        Some("AUTO_HTTP") => {
+            let message = "annotation `backend-protocol`: `AUTO_HTTP` means HTTPS for all requests of an Ingress with `tls`, and otherwise HTTP";
+            ingress.warn(Reason::Differs, message.into());
+            (false, ingress.object.spec.tls.as_ref().is_some_and(|entries| !entries.is_empty()))
+        }
         Some("GRPC") => (true, false),
         Some("GRPCS") => (true, true),
         Some(_) => {
             return Err(Denial::annotation(
                 "backend-protocol",
-                "the value must be HTTP, HTTPS, GRPC or GRPCS",
+                "the value must be HTTP, HTTPS, AUTO_HTTP, GRPC or GRPCS",
             ));
         }
     };

@@ -124,9 +124,8 @@ impl<'a> Ingress<'a> {
                 Support::Snippet(context) => match ingress.snippets.extend(value, context) {
                     Ok(()) => {
                         ingress.is_protected |= ingress.snippets.restricts_access();
-                        for directive in std::mem::take(&mut ingress.snippets.ignored) {
-                            let message =
-                                format!("annotation `{name}`: the directive `{directive}` is ignored");
+                        for ignored in std::mem::take(&mut ingress.snippets.ignored) {
+                            let message = format!("annotation `{name}`: {ignored} is ignored");
                             ingress.warn(Reason::Differs, message);
                         }
                     }

@@ -30,6 +30,10 @@ const PREFIX_PRIORITY_MAX: usize = 999;
 /// The directives whose effect no client notices, or that request what the gateway does anyway.
 const SILENT_DIRECTIVES: [&str; 4] = ["access_log", "log_not_found", "proxy_http_version", "server_tokens"];
 
+/// A response header whose name contains one of these words may restrict what browsers and caches do.
+const RESTRICTING_HEADER_WORDS: [&str; 8] =
+    ["cache", "cookie", "disposition", "expires", "options", "policy", "security", "vary"];
+
 #[derive(Default)]
 pub(super) struct Snippets {
     request_headers: HeaderEditSpec,
@@ -38,7 +42,7 @@ pub(super) struct Snippets {
     pub response: Option<Box<RouteSpec>>,
     /// The routes of the `location` blocks and of the server's directives, which apply to all paths of a host.
     pub locations: Vec<SnippetRoute>,
-    /// The names of the directives that only tune nginx, and are left out.
+    /// The descriptions of what is left out: directives that only tune nginx, and response headers with variables.
     pub ignored: Vec<String>,
     /// Whether a `server-snippet` could not be translated.
     pub has_host_failure: bool,
@@ -109,8 +113,20 @@ impl Snippets {
     /// Returns whether a directive can be left out.
     fn skips(&mut self, name: &str) -> bool {
         let is_tuning = snippet::is_tuning(name);
-        self.ignored.extend((is_tuning && !SILENT_DIRECTIVES.contains(&name)).then(|| name.to_owned()));
+        self.ignored.extend(
+            (is_tuning && !SILENT_DIRECTIVES.contains(&name)).then(|| format!("the directive `{name}`")),
+        );
         is_tuning || SILENT_DIRECTIVES.contains(&name)
+    }
+
+    /// Returns whether a response header is left out, because its value has variables and it restricts nothing.
+    fn skips_header(&mut self, name: &str, value: &str) -> bool {
+        let name = name.trim().to_ascii_lowercase();
+        let is_skipped =
+            value.contains('$') && !RESTRICTING_HEADER_WORDS.iter().any(|word| name.contains(word));
+        self.ignored
+            .extend(is_skipped.then(|| format!("the response header `{name}`, which has variables,")));
+        is_skipped
     }
 
     fn add(
@@ -121,6 +137,7 @@ impl Snippets {
     ) -> Result<(), String> {
         match (words, block) {
             (["location", pattern @ ..], Some(block)) => self.add_location(pattern, block)?,
+            (["add_header", name, value, ..], None) if self.skips_header(name, value) => {}
             (["add_header", name, value] | ["add_header", name, value, "always"], None) => {
                 let earlier =
                     self.response_headers.add.insert(name.to_ascii_lowercase(), fixed_value(value)?);
@@ -128,7 +145,13 @@ impl Snippets {
                     return Err(format!("the header `{name}` is added twice"));
                 }
             }
-            (["more_set_headers", lines @ ..], None) => set_lines(&mut self.response_headers, lines)?,
+            (["more_set_headers", lines @ ..], None) => {
+                let mut lines = lines.to_vec();
+                lines.retain(|line| {
+                    !line.split_once(':').is_some_and(|(name, value)| self.skips_header(name, value))
+                });
+                set_lines(&mut self.response_headers, &lines)?;
+            }
             (["more_set_input_headers", lines @ ..], None) => set_lines(&mut self.request_headers, lines)?,
             (["proxy_hide_header" | "more_clear_headers", names @ ..], None) => {
                 names.iter().try_for_each(|name| set_header(&mut self.response_headers, name, ""))?;

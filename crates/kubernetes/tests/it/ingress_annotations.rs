@@ -188,7 +188,28 @@ fn common_variants_of_harmless_annotations_deny_nothing() {
 
 #[test]
 fn an_untranslatable_response_header_of_the_owner_does_not_deny_another_team() {
-    let mut cluster = annotated(&[("server-snippet", "add_header X-Request-Id $request_id;")]);
+    let mut cluster = annotated(&[("server-snippet", "add_header Content-Security-Policy $policy;")]);
     cluster.ingress("rival/b", "Prefix shop.test/blog old", &[]);
     assert_eq!(cluster.targets([URL, "shop.test/blog"]), ["503", "old"]);
+}
+
+#[test]
+fn annotations_that_restrict_nothing_are_served_with_a_warning() {
+    for (name, value, warning) in [
+        ("client-max-body-size", "50m", "use `proxy-body-size`"),
+        ("client-body-timeout", "60", "ingress-nginx ignores it too"),
+        (
+            "configuration-snippet",
+            r#"more_set_headers "Request-Id: $req_id";"#,
+            "the response header `request-id`",
+        ),
+        ("configuration-snippet", "add_header X-Pod $upstream_addr always;", "the response header `x-pod`"),
+        ("backend-protocol", "AUTO_HTTP", "otherwise HTTP"),
+    ] {
+        let cluster = annotated(&[(name, value)]);
+        assert!(cluster.matching_route(URL)["service"].is_string(), "{name}: {value}");
+        cluster.assert_warning("shop/a", "Differs", warning);
+    }
+    let limit = |value| annotated(&[("proxy-body-size", value)]).policy(URL, "body_limit");
+    assert!(limit("50Mi") == limit("50m") && limit("50Mi") != limit("1m"));
 }

@@ -118,7 +118,7 @@ fn snippet_with_any_other_directive_denies_the_routes() {
         "rewrite ^/(.*)$ /app/$1 last;",
         "ssl_crl /etc/revoked.pem;",
         "include /etc/nginx/rules.conf;",
-        "add_header A $remote_addr;",
+        "add_header Set-Cookie $remote_addr;",
         "deny all",
         "add_header A 'b;",
     ] {
