@@ -9,7 +9,7 @@ use gogate_config::{
 
 use crate::{
     part::{
-        ActiveDocument, InheritedSplits,
+        ActiveDocument, CaUser, InheritedSplits,
         names::{PREFIX, protection_marker},
         sources::SOURCES_PREFIX,
     },
@@ -53,11 +53,27 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
             items(entry, "certificates").iter().filter_map(|name| certificates.get(name.scalar_text()?));
         active.served_hosts.extend(pairs.map(|pair| ((*pair).to_owned(), host.to_owned())));
     }
+    active.cas = cas(root);
     active.redirected_hosts = redirected_hosts(root);
     let is_marked =
         |kind: &Kind| child(root, "policies").and_then(|all| child(all, &protection_marker(*kind))).is_some();
     active.protecting_kinds = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().filter(is_marked).collect();
     (shared_policies, active)
+}
+
+fn cas(root: &Node) -> HashMap<CaUser, String> {
+    let of_listeners = section(root, "listeners").flat_map(|(name, listener)| {
+        let entries =
+            child(listener, "tls").map(|tls| ("", tls)).into_iter().chain(section(listener, "server_names"));
+        entries.filter_map(|(host, entry)| {
+            own_secret(entry, "client_ca_file")
+                .map(|ca| (CaUser::Listener(name.to_owned(), host.to_owned()), ca))
+        })
+    });
+    let of_services = section(root, "services").filter_map(|(name, service)| {
+        own_secret(child(service, "tls")?, "ca_file").map(|ca| (CaUser::of_service(name), ca))
+    });
+    of_listeners.chain(of_services).map(|(user, name)| (user, name.to_owned())).collect()
 }
 
 fn redirected_hosts(root: &Node) -> HashSet<String> {

@@ -180,6 +180,7 @@ impl<'a> DocumentSync<'a> {
                 continue;
             }
             let (rejections, has_format_8) = (&mut self.gateway.rejections, self.format >= 8);
+            rejections.active.record_replaced_cas(&part);
             let limit = if has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
             if (!has_format_8 && rejections.record_format_8_entries(&part.document))
                 || rejections.record_excess_secrets(&part, limit)

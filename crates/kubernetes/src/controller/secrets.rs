@@ -111,7 +111,10 @@ impl<'a> SecretSync<'a> {
             .collect();
         missing.sort_by(|one, other| one.owner.cmp(&other.owner));
         if missing.len() > IMMEDIATE_WRITES_MAX {
-            let deferred: Vec<_> = missing.extract_if(.., |secret| self.can_wait(secret, part)).collect();
+            let is_replacement = |name: &str| rejections.active.replaced_cas.contains_key(name);
+            let deferred: Vec<_> = missing
+                .extract_if(.., |secret| self.can_wait(secret, part) && !is_replacement(&secret.name))
+                .collect();
             if !deferred.is_empty() {
                 info!(secrets = deferred.len(), "storing new secrets in the background");
                 self.backlog.extend(deferred);

@@ -25,6 +25,8 @@ pub(super) struct BackendTlsPolicies<'a> {
     snapshot: &'a Snapshot,
     /// The policies of each target, oldest first.
     by_target: HashMap<PolicyTarget<'a>, Vec<&'a Object<BackendTlsPolicy>>>,
+    /// The policies that name a port which the Service does not have, by that Service.
+    unattached: HashMap<QualifiedName, Vec<(&'a ObjectId, Failure)>>,
     /// The conditions of each policy, by the Gateways whose routes use its target.
     conditions: HashMap<&'a ObjectId, BTreeMap<&'a ObjectId, Vec<Condition>>>,
     /// How often a policy has applied to a backend.
@@ -33,7 +35,7 @@ pub(super) struct BackendTlsPolicies<'a> {
 
 impl<'a> BackendTlsPolicies<'a> {
     pub fn new(snapshot: &'a Snapshot) -> Self {
-        let mut by_target: HashMap<_, Vec<_>> = HashMap::new();
+        let (mut by_target, mut unattached) = (HashMap::<_, Vec<_>>::new(), HashMap::<_, Vec<_>>::new());
         for policy in oldest_first(snapshot.backend_tls_policies.values()) {
             for target in policy
                 .spec
@@ -42,10 +44,14 @@ impl<'a> BackendTlsPolicies<'a> {
                 .filter(|target| target.kind_or(Kind::Service) == Some(Kind::Service))
             {
                 let service = QualifiedName::new(policy.namespace(), &target.name);
+                if let Some(failure) = missing_port(snapshot, &service, target) {
+                    unattached.entry(service).or_default().push((&policy.id, failure));
+                    continue;
+                }
                 by_target.entry((service, target.section_name.as_deref())).or_default().push(policy);
             }
         }
-        Self { snapshot, by_target, conditions: HashMap::new(), uses: 0 }
+        Self { snapshot, by_target, unattached, conditions: HashMap::new(), uses: 0 }
     }
 
     /// Returns the TLS settings of a backend, or `None` if no policy targets the backend. If the policy is
@@ -56,6 +62,12 @@ impl<'a> BackendTlsPolicies<'a> {
         gateway: &'a ObjectId,
         backend: Backend<'a>,
     ) -> Result<Option<ServiceTlsSpec>, Failure> {
+        for (policy, failure) in self.unattached.get(backend.service).into_iter().flatten() {
+            self.uses += 1;
+            let conditions =
+                || ["Accepted", "ResolvedRefs"].map(|name| Condition::unless(name, Some(failure))).into();
+            self.conditions.entry(policy).or_default().entry(gateway).or_insert_with(conditions);
+        }
         let find = |port| self.by_target.get(&(backend.service.clone(), port));
         let policies = find(backend.port.name.as_deref()).or_else(|| find(None));
         let Some((&winner, losers)) = policies.and_then(|policies| policies.split_first()) else {
@@ -73,12 +85,12 @@ impl<'a> BackendTlsPolicies<'a> {
         let settings = translate_policy(builder, winner);
         let refusal =
             settings.as_ref().err().map(|failure| Failure::new("NoValidCACertificate", &failure.message));
+        let invalid_reference = settings.as_ref().map_or_else(Some, |(_, invalid)| invalid.as_ref());
+        let other_target = self.unattached.values().flatten().filter(|(policy, _)| **policy == winner.id);
+        let invalid_target = other_target.map(|(_, failure)| failure).min_by_key(|failure| &failure.message);
         let conditions = vec![
             Condition::unless("Accepted", refusal.as_ref()),
-            Condition::unless(
-                "ResolvedRefs",
-                settings.as_ref().map_or_else(Some, |(_, invalid)| invalid.as_ref()),
-            ),
+            Condition::unless("ResolvedRefs", invalid_reference.or(invalid_target)),
         ];
         self.conditions.entry(&winner.id).or_default().insert(gateway, conditions);
         settings.map(|(settings, _)| Some(settings))
@@ -92,6 +104,16 @@ impl<'a> BackendTlsPolicies<'a> {
             feedback.set_status(policy, StatusDetails::Policy { ancestors: ancestors.collect() });
         }
     }
+}
+
+/// Returns a failure if the Service exists, but has no port with the name that `target` gives.
+fn missing_port(snapshot: &Snapshot, service: &QualifiedName, target: &Reference) -> Option<Failure> {
+    let (name, object) = target.section_name.as_ref().zip(snapshot.services.get(service))?;
+    let is_missing = object.spec.ports.iter().flatten().all(|port| port.name.as_ref() != Some(name));
+    is_missing.then(|| {
+        let message = format!("Service {service} has no port named `{name}`, so this policy does not encrypt its requests; correct `sectionName`");
+        Failure::new("TargetNotFound", message)
+    })
 }
 
 /// Returns the settings, and the problem of a CA reference that they leave out.

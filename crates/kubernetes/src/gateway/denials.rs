@@ -4,7 +4,7 @@
 //! routes for the host, one route that responds with 500 precedes these rules. Otherwise each of these rules is divided instead, into the
 //! requests that it still serves and the rest, which receive 500. That takes no request from the Services of another namespace.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use gogate_config::{
     path_regex,
@@ -17,12 +17,12 @@ use super::{
     matches::beginning_of,
     precedence::PathRank,
     references::resolve,
-    rules::has_shared_policies,
+    rules::is_protected_rule,
 };
 use crate::{
     part::{PartBuilder, RouteOutcome, Tier, names::derived_name, namespaces_of, values::fixed_response},
     resources::{
-        Kind, ObjectId, Snapshot,
+        Kind, ObjectId, QualifiedName, Snapshot,
         object::{Object, Owner},
         routes::Route,
     },
@@ -61,6 +61,23 @@ pub(super) enum DenialCause {
     /// Like `WiderHost`, but the routes that name the host would precede the route on its own listener too. Only those that are not attached
     /// to that listener's object are therefore denied.
     WiderHostBehindNamedRoutes,
+}
+
+/// The routes that a denial divides.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Scope<'a> {
+    All,
+    /// The routes of this namespace, and those that forward to its Services.
+    Namespace(&'a str),
+    /// The routes that forward to the Services of this namespace that have this selector. The Services without a selector count as one.
+    Pods(&'a str, Option<&'a BTreeMap<String, String>>),
+}
+
+impl<'a> Scope<'a> {
+    fn of_service(snapshot: &'a Snapshot, name: &QualifiedName) -> Option<Self> {
+        let service = snapshot.services.get(name)?;
+        Some(Self::Pods(service.namespace(), service.spec.selector.as_ref()))
+    }
 }
 
 /// Returns a route that responds with 500 to the requests of `route`.
@@ -163,14 +180,12 @@ pub(super) fn apply(
             | DenialCause::WiderHostBehindNamedRoutes => false,
         };
         if !denies_all_namespaces || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added)) {
-            let mut affected = BTreeSet::from([namespace]);
-            // The owners of the Services rely on this protection. A mistake in the route itself must not close their routes, however.
+            let mut affected = BTreeSet::from([namespace.map_or(Scope::All, Scope::Namespace)]);
+            // The owners of the pods rely on this protection. A mistake in the route itself must not close their routes, however.
             if !matches!(cause, DenialCause::Route | DenialCause::UnusableListener) {
-                affected.extend(granting_namespaces(builder.snapshot, owner).map(Some));
+                affected.extend(protected_pods(builder.snapshot, owner));
             }
-            for key in
-                affected.into_iter().flat_map(|namespace| places().map(move |place| (namespace, place)))
-            {
+            for key in affected.into_iter().flat_map(|scope| places().map(move |place| (scope, place))) {
                 by_place.entry(key).or_default().push(denial);
             }
         }
@@ -179,9 +194,11 @@ pub(super) fn apply(
     let mut fully_denied = BTreeSet::new();
     for (index, route) in routes.iter().enumerate().filter(|(_, own)| own.spec.respond.is_none()) {
         let place = (&route.spec.listeners, host_of(&route.spec).trim_start_matches('*'));
-        let related = BTreeSet::from_iter(namespaces_of(route).map(Some).chain([None]));
-        let candidates =
-            related.into_iter().filter_map(|namespace| by_place.get(&(namespace, place))).flatten();
+        let pods =
+            builder.services_of(&route.spec).filter_map(|name| Scope::of_service(builder.snapshot, name));
+        let scopes =
+            BTreeSet::from_iter(namespaces_of(route).map(Scope::Namespace).chain(pods).chain([Scope::All]));
+        let candidates = scopes.into_iter().filter_map(|scope| by_place.get(&(scope, place))).flatten();
         let mut conditions = route.spec.r#match.clone().unwrap_or_default();
         let beginning = beginning_of(&conditions);
         let reaching = candidates.filter(|denial| {
@@ -190,7 +207,7 @@ pub(super) fn apply(
             denial.reaches(&route.spec, &beginning)
                 && !route.owner.as_deref().zip(denial.spared_parent.as_ref()).is_some_and(is_spared)
         });
-        // A denial can be filed under several of the route's namespaces.
+        // A denial can be filed under several of the route's scopes.
         let mut names = HashSet::new();
         let reaching: Vec<_> =
             reaching.filter(|denial| names.insert(&denial.response.name)).take(EXCLUSIONS_MAX + 1).collect();
@@ -215,13 +232,13 @@ fn has_parent(snapshot: &Snapshot, route: &ObjectId, parent: &ObjectId) -> bool 
     references.any(|own| own.target(Kind::Gateway, &route.name.namespace).as_ref() == Some(parent))
 }
 
-/// Returns the other namespaces to whose Services the protected rules of `route` may forward.
-fn granting_namespaces<'a>(snapshot: &Snapshot, route: &'a Object<Route>) -> impl Iterator<Item = &'a str> {
-    let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
+/// Returns the pods to which the protected rules of `route` may forward.
+fn protected_pods<'a>(snapshot: &'a Snapshot, route: &'a Object<Route>) -> impl Iterator<Item = Scope<'a>> {
+    let protected = route.spec.rules.iter().filter(|rule| is_protected_rule(route, rule));
     let references = protected.flat_map(|rule| &rule.backend_refs).map(|backend| &backend.reference);
     let granted =
-        references.filter(|own| resolve(snapshot, &route.id, own, &[Kind::Service], "InvalidKind").is_ok());
-    granted.filter_map(|own| own.namespace.as_deref())
+        references.filter_map(|own| resolve(snapshot, &route.id, own, &[Kind::Service], "InvalidKind").ok());
+    granted.filter_map(|service| Scope::of_service(snapshot, &service.name))
 }
 
 fn excess_warning(object: ObjectId) -> Warning {

@@ -30,13 +30,9 @@ fn is_external_auth(filter: &Filter) -> bool {
     filter.r#type == "ExternalAuth"
 }
 
-pub(super) fn has_backend_with_external_auth(rule: &Rule) -> bool {
-    rule.backend_refs.iter().flat_map(|backend| &backend.filters).any(is_external_auth)
-}
-
 /// Returns the rule's `ExternalAuth` filter, if it has one. Fails if the gateway cannot run the filter in its position.
 pub(super) fn find_external_auth(kind: Kind, rule: &Rule) -> Result<Option<&ExternalAuth>, String> {
-    if has_backend_with_external_auth(rule) {
+    if rule.backend_refs.iter().flat_map(|backend| &backend.filters).any(is_external_auth) {
         return Err("the filter ExternalAuth is not supported on a backend; move it to the rule".into());
     }
     let Some(index) = rule.filters.iter().position(is_external_auth) else { return Ok(None) };

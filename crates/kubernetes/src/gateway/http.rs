@@ -13,7 +13,7 @@ use super::{
     overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
-    rules::{has_shared_policies, translate_rule},
+    rules::{is_protected_rule, translate_rule},
     shared_hosts::SharedHosts,
 };
 use crate::{
@@ -53,7 +53,7 @@ pub(super) fn add_routes<'a>(
             resolver.report.reject_rule(rule_index, problem);
             fixed_response(500)
         });
-        if has_shared_policies(route, rule) {
+        if is_protected_rule(route, rule) {
             mark_optional_kinds(resolver, listener);
         }
         let label =
@@ -75,7 +75,7 @@ pub(super) fn add_routes<'a>(
                     host,
                     named_host: named_hosts.get(port.node_port, host),
                     shared_hosts,
-                    is_protected: has_shared_policies(route, rule),
+                    is_protected: is_protected_rule(route, rule),
                 };
                 let Err(problem) = placement.serve(resolver, action, (&conditions, rank), adjustments) else {
                     continue;
@@ -94,7 +94,7 @@ pub(super) fn deny_protected_rules<'a>(
     tier: Tier,
     adjustments: &mut Adjustments,
 ) {
-    let protected = route.spec.rules.iter().filter(|rule| has_shared_policies(route, rule));
+    let protected = route.spec.rules.iter().filter(|rule| is_protected_rule(route, rule));
     // The routes that name a host precede a catch-all without host names on a working listener too.
     let protected = protected
         .filter(|rule| denied.cause != DenialCause::WiderHost || !rule.matches.iter().all(is_catch_all));

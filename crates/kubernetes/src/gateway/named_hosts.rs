@@ -19,7 +19,7 @@ use super::{
     hostnames::{covers, specificity},
     matches::{beginning_of, is_catch_all, matches_of_rule, specificity_of},
     precedence::PathRank,
-    rules::is_protected,
+    rules::{is_protected, is_protected_rule},
     shared_hosts::valid_matches,
 };
 use crate::{
@@ -60,6 +60,7 @@ pub(super) struct NamedHost<'a> {
 struct NamedMatch<'a> {
     route: &'a Object<Route>,
     tier: Tier,
+    is_protected: bool,
     conditions: MatchSpec,
     rank: PathRank,
     beginning: String,
@@ -154,12 +155,15 @@ impl<'a> NamedHost<'a> {
         self.matches.get_or_init(|| {
             let of_route = |&route: &&'a Object<Route>| {
                 let tier = self.tier_by_revision[&route.revision];
-                valid_matches(route).map(move |(_, conditions, rank)| NamedMatch {
-                    route,
-                    tier,
-                    beginning: beginning_of(&conditions),
-                    conditions,
-                    rank,
+                route.spec.rules.iter().flat_map(move |rule| {
+                    valid_matches(rule).map(move |(_, conditions, rank)| NamedMatch {
+                        route,
+                        tier,
+                        is_protected: is_protected_rule(route, rule),
+                        beginning: beginning_of(&conditions),
+                        conditions,
+                        rank,
+                    })
                 })
             };
             self.tiers.iter().flatten().flat_map(of_route).collect()
@@ -180,7 +184,7 @@ impl<'a> NamedHost<'a> {
         let preceding = self.matches().iter().filter(|other| other.precedes(own, &beginning));
         let (mut lower, equal): (Vec<_>, Vec<_>) = preceding.partition(|other| other.tier < highest);
         lower.retain(|other| !self.may_divert(other, own, &beginning));
-        lower.sort_by_key(|other| !is_protected(other.route));
+        lower.sort_by_key(|other| !other.is_protected);
         let covers = |other: &&NamedMatch<'_>| {
             has_same_path(&other.conditions, own.conditions)
                 && covers_conditions(&other.conditions, own.conditions)
@@ -203,16 +207,16 @@ impl<'a> NamedHost<'a> {
     }
 
     /// Returns whether the requests that `own` leaves to the match `lower` would reach a higher tier instead. If that affects only some of
-    /// these requests, it counts only if they would lose their protection. An open match always leaves the requests of a protected route.
+    /// these requests, it counts only if they would lose their protection. An open match always leaves the requests of a protected rule.
     /// `beginning` is that of `own`.
     fn may_divert(&self, lower: &NamedMatch<'_>, own: &Contender<'_>, beginning: &str) -> bool {
-        if is_protected(lower.route) && !own.is_protected {
+        if lower.is_protected && !own.is_protected {
             return false;
         }
         let common = if beginning.len() > lower.beginning.len() { beginning } else { &lower.beginning };
-        let loses_protection = own.is_protected && !is_protected(lower.route);
+        let loses_protection = own.is_protected && !lower.is_protected;
         let takes_all = |other: &NamedMatch<'_>| {
-            let rest = common.strip_prefix(&other.beginning);
+            let rest = common.strip_prefix(other.beginning.trim_end_matches('/'));
             other.conditions.path.is_none()
                 && other.conditions.path_regex.is_none()
                 && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

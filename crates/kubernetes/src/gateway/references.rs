@@ -4,7 +4,7 @@ use gogate_config::{references::SECRET_BYTES_MAX, spec::Credential};
 use kube::core::{Selector, SelectorExt};
 
 use crate::{
-    part::PartBuilder,
+    part::{DEFERRED_SECRET, PartBuilder},
     resources::{
         Kind, ObjectId, QualifiedName, Snapshot,
         gateway_api::{NamespaceFilter, Reference},
@@ -79,19 +79,30 @@ pub(super) fn resolve_ca_bundle(
             Err(failure) => _ = invalid_reference.get_or_insert(failure),
         }
     }
-    // The certificates are joined with line breaks.
-    while sources.len() > 1 && sources.iter().map(|(bytes, _)| bytes + 1).sum::<usize>() > SECRET_BYTES_MAX {
-        // Another namespace must not displace the object's own certificates, unless these exceed the limit by themselves.
-        let rank = |(bytes, id): &(usize, ObjectId)| {
-            (*bytes > SECRET_BYTES_MAX, id.name.namespace != from.name.namespace, *bytes)
-        };
-        let largest = (0..sources.len()).max_by_key(|index| rank(&sources[*index])).unwrap_or_default();
-        let (_, id) = sources.remove(largest);
-        let limit = SECRET_BYTES_MAX >> 10;
-        invalid_reference.get_or_insert(invalid(format!(
-            "with {id}, the CA certificates would exceed {limit} KiB; remove unused certificates"
-        )));
+    let named = Vec::from_iter(found.into_iter().flatten());
+    if let Some(failure) = invalid_reference.take_if(|_| sources.is_empty()) {
+        let retained = builder.retained_secret(&named);
+        return retained.map(|stored| CaBundle { stored, invalid_reference: None }).ok_or(failure);
     }
+    let stored = loop {
+        let usable = Vec::from_iter(sources.iter().map(|(_, id)| id.clone()));
+        // The certificates are joined with line breaks.
+        let bytes: usize = sources.iter().map(|(bytes, _)| bytes + 1).sum();
+        let added = if sources.len() > 1 && bytes > SECRET_BYTES_MAX {
+            let limit = SECRET_BYTES_MAX >> 10;
+            Err(format!("the CA certificates would exceed {limit} KiB; remove unused certificates"))
+        } else {
+            builder.add_ca_bundle(&named, &usable)
+        };
+        match added {
+            Ok(stored) => break stored,
+            Err(problem) if sources.len() <= 1 || problem == DEFERRED_SECRET => return Err(invalid(problem)),
+            Err(problem) => {
+                let id = remove_largest_source(&mut sources, &from.name.namespace);
+                invalid_reference.get_or_insert(invalid(format!("with {id}, {problem}")));
+            }
+        }
+    };
     // A stored bundle cannot be read back, so only a running controller can combine an unreadable CA with the readable ones.
     let (unreadable, readable): (Vec<_>, Vec<_>) =
         sources.iter().partition(|(_, id)| builder.rejections.is_forbidden(id));
@@ -100,19 +111,15 @@ pub(super) fn resolve_ca_bundle(
             "the controller may no longer read {id}, and will leave out its certificates after a restart; restore the permission"
         )));
     }
-    match invalid_reference {
-        Some(failure) if sources.is_empty() => {
-            let ids = Vec::from_iter(found.into_iter().flatten());
-            builder
-                .retained_secret(&ids)
-                .map(|stored| CaBundle { stored, invalid_reference: None })
-                .ok_or(failure)
-        }
-        _ => {
-            let ids = Vec::from_iter(sources.into_iter().map(|(_, id)| id));
-            Ok(CaBundle { stored: builder.add_ca_bundle(&ids).map_err(invalid)?, invalid_reference })
-        }
-    }
+    Ok(CaBundle { stored, invalid_reference })
+}
+
+/// Another namespace must not displace the certificates of `namespace`, unless these exceed the limit by themselves.
+fn remove_largest_source(sources: &mut Vec<(usize, ObjectId)>, namespace: &str) -> ObjectId {
+    let rank =
+        |(bytes, id): &(usize, ObjectId)| (*bytes > SECRET_BYTES_MAX, id.name.namespace != namespace, *bytes);
+    let largest = (0..sources.len()).max_by_key(|index| rank(&sources[*index])).unwrap_or_default();
+    sources.remove(largest).1
 }
 
 /// Returns whether a parent's `filter` admits objects from `namespace`. The default is the parent's own namespace.

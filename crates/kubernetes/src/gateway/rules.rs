@@ -9,10 +9,9 @@ use gogate_config::{
 
 use super::{
     backends::{BackendResolver, weighted_backends},
-    external_auth::{
-        FORWARD_AUTH_ANNOTATION, add_external_auth, find_external_auth, has_backend_with_external_auth,
-    },
+    external_auth::{FORWARD_AUTH_ANNOTATION, add_external_auth, find_external_auth},
     filters::{extend_policy, mirror_percent, translate_redirect},
+    matches::is_catch_all,
     references::gogate_annotations,
     sessions::{Session, translate_session},
 };
@@ -189,12 +188,22 @@ fn resolve_extension(
     })
 }
 
-pub(super) fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
+/// Returns whether a rule restricts or blocks its requests, which must then never reach another rule.
+pub(super) fn is_protected_rule(route: &Object<Route>, rule: &Rule) -> bool {
+    let mut filters =
+        rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
     gogate_annotations(route).any(|name| name != FORWARD_AUTH_ANNOTATION)
-        || has_backend_with_external_auth(rule)
-        || rule.filters.iter().any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
+        || filters.any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
+        || blocks_requests(rule)
+}
+
+/// A rule without backends is the Gateway API's way to block a path. A catch-all does not count, because a route without rules has one.
+fn blocks_requests(rule: &Rule) -> bool {
+    rule.backend_refs.iter().all(|backend| backend.weight == Some(0))
+        && rule.filters.iter().all(|filter| filter.r#type != "RequestRedirect")
+        && !rule.matches.iter().all(is_catch_all)
 }
 
 pub(super) fn is_protected(route: &Object<Route>) -> bool {
-    route.spec.rules.iter().any(|rule| has_shared_policies(route, rule))
+    route.spec.rules.iter().any(|rule| is_protected_rule(route, rule))
 }

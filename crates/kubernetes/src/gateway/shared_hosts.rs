@@ -22,7 +22,10 @@ use crate::{
         Tier,
         values::{covers_conditions, normalize_path},
     },
-    resources::{object::Object, routes::Route},
+    resources::{
+        object::Object,
+        routes::{Route, Rule},
+    },
 };
 
 /// A prefix has at most this many characters. The limit keeps a long expression below the expressions of the oldest namespace.
@@ -151,7 +154,7 @@ impl<'a> SharedHost<'a> {
     fn narrows_leading_expression(&self, route: &Object<Route>, conditions: &MatchSpec) -> bool {
         let leading = || self.routes.iter().take_while(|other| other.namespace() == route.namespace());
         let find_expressions = || {
-            let matches = leading().flat_map(|other| valid_matches(other));
+            let matches = leading().flat_map(|other| &other.spec.rules).flat_map(valid_matches);
             matches.filter(|(.., rank)| matches!(rank, PathRank::Regex)).map(|(_, own, _)| own).collect()
         };
         leading().next().is_some()
@@ -165,7 +168,7 @@ impl<'a> SharedHost<'a> {
     fn find_claims(&self) -> Vec<Claim<'a>> {
         let mut claims = Vec::new();
         for &route in &self.routes {
-            for (written_path, conditions, rank) in valid_matches(route) {
+            for (written_path, conditions, rank) in route.spec.rules.iter().flat_map(valid_matches) {
                 match (&conditions.path_regex, rank) {
                     (Some(regex), PathRank::Regex) => {
                         let paths = path_regex::beginnings(regex)
@@ -193,8 +196,8 @@ impl<'a> SharedHost<'a> {
 
 /// Returns the path as it is written, the conditions and the rank of each match. Invalid matches are left out, because they receive no
 /// requests.
-pub(super) fn valid_matches(route: &Object<Route>) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
-    route.spec.rules.iter().flat_map(matches_of_rule).filter_map(|source| {
+pub(super) fn valid_matches(rule: &Rule) -> impl Iterator<Item = (&str, MatchSpec, PathRank)> {
+    matches_of_rule(rule).iter().filter_map(|source| {
         let (conditions, rank) = translate_match(source).ok()?;
         has_valid_regexes(&conditions).then_some((source.path.value.as_str(), conditions, rank))
     })

@@ -174,7 +174,7 @@ fn tls(builder: &mut PartBuilder<'_>, ingress: &Ingress<'_>) -> Result<ServiceTl
             Err(denial) => return Err(denial),
         };
         if verify {
-            tls.ca_file = Some(builder.add_ca_bundle(std::slice::from_ref(&id))?);
+            tls.ca_file = Some(builder.add_ca(&id)?);
         }
         if has_key {
             let pair = builder.add_key_pair(&id.name)?;

@@ -342,9 +342,7 @@ fn client_verification(
             "revocation lists are not supported; replace the CA, and remove `ca.crl`",
         ));
     }
-    let ca = builder
-        .add_ca_bundle(std::slice::from_ref(&secret.id))
-        .map_err(|problem| Denial::annotation(SECRET, problem))?;
+    let ca = builder.add_ca(&secret.id).map_err(|problem| Denial::annotation(SECRET, problem))?;
     Ok(Some(ClientVerification { mode, ca, authorities: secret.spec.ca_bundle()?.authorities_hash }))
 }
 

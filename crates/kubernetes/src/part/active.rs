@@ -18,6 +18,21 @@ use crate::resources::{Kind, QualifiedName};
 /// The number of removed certificates that may return when the nodes' memory is full. They fit into the reserve of a small node.
 const REMOVED_KEY_PAIRS_MAX: usize = 100;
 
+/// An entry of the document that verifies its peers with stored CA certificates.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) enum CaUser {
+    /// A listener's name, and one of its server names or else the empty string.
+    Listener(String, String),
+    /// The beginning that the names of all services for one backend share.
+    Backend(String),
+}
+
+impl CaUser {
+    pub fn of_service(name: &str) -> Self {
+        Self::Backend(label_prefix_of(name).unwrap_or(name).to_owned())
+    }
+}
+
 /// The default describes a gateway of the newest release that has no document.
 #[derive(Default)]
 pub(crate) struct ActiveDocument {
@@ -33,6 +48,10 @@ pub(crate) struct ActiveDocument {
     pub secret_bytes: HashMap<String, usize>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
+    /// The stored CA certificates of each listener, server name and service, by its [`CaUser`].
+    pub cas: HashMap<CaUser, String>,
+    /// The CA certificates of the next part that take the place of other ones, each with the name of its predecessor.
+    pub replaced_cas: HashMap<String, String>,
     /// The name of each key pair with each host for which it is served.
     pub served_hosts: HashSet<(String, String)>,
     /// The hosts with a route that redirected to HTTPS when the document was read.
@@ -69,6 +88,19 @@ impl ActiveDocument {
             .collect();
         self.served_hosts =
             served_hosts(part).map(|(pair, host)| (pair.to_owned(), host.to_owned())).collect();
+        self.cas = cas(part).map(|(user, name)| (user, name.clone())).collect();
+    }
+
+    /// Finds the CA certificates of `part` that a served entry uses in place of those from other objects. They count as renewals, because
+    /// the entry refuses all peers without them. Only one successor counts for each predecessor, which bounds the growth.
+    pub fn record_replaced_cas(&mut self, part: &Part) {
+        self.replaced_cas.clear();
+        let mut replaced = HashSet::new();
+        for (user, name) in cas(part).filter(|(_, name)| !has_version_of(&self.other_secrets, name)) {
+            if let Some(previous) = self.cas.get(&user).filter(|previous| replaced.insert(*previous)) {
+                self.replaced_cas.insert(name.clone(), previous.clone());
+            }
+        }
     }
 
     /// Takes over what only the controller remembers from an `earlier` reading of the document.
@@ -101,9 +133,11 @@ impl ActiveDocument {
         names_with_label(&self.key_pairs, &secret.to_string()).first().copied()
     }
 
-    /// Returns whether the active part uses the stored secret `name`, or an earlier value of the same object.
+    /// Returns whether the active part uses the stored secret `name`, an earlier value of the same object, or CAs that `name` replaces.
     pub fn uses_version_of(&self, name: &str) -> bool {
-        has_version_of(&self.key_pairs, name) || has_version_of(&self.other_secrets, name)
+        has_version_of(&self.key_pairs, name)
+            || has_version_of(&self.other_secrets, name)
+            || self.replaced_cas.contains_key(name)
     }
 
     /// Returns the active key pair that is `name`, or an earlier value of the same Secret.
@@ -114,7 +148,8 @@ impl ActiveDocument {
     /// Returns the earlier value that the active part uses in place of the stored secret `name`.
     pub fn earlier_version_of(&self, name: &str) -> Option<&String> {
         let versions = [&self.key_pairs, &self.other_secrets].map(|names| versions_of(names, name)).concat();
-        versions.first().copied().filter(|_| versions.iter().all(|version| *version != name))
+        let earlier = versions.first().copied().filter(|_| versions.iter().all(|version| *version != name));
+        earlier.or_else(|| self.replaced_cas.get(name))
     }
 
     /// Returns an earlier value of the key pair `name`, if it is among the latest that were removed.
@@ -138,6 +173,26 @@ fn served_hosts(part: &Part) -> impl Iterator<Item = (&str, &str)> {
             _ => None,
         })
     })
+}
+
+/// Returns the names of the stored CA certificates of `part`, each with an entry that uses them.
+fn cas(part: &Part) -> impl Iterator<Item = (CaUser, &String)> {
+    let of_listeners = part.document.listeners.iter().flat_map(|(name, listener)| {
+        let own = listener.tls.iter().map(|tls| ("", &tls.client_ca_file));
+        let entries =
+            listener.server_names.iter().map(|(host, entry)| (host.as_str(), &entry.client_ca_file));
+        own.chain(entries).filter_map(|(host, ca)| {
+            stored_name(ca.as_ref()?).map(|ca| (CaUser::Listener(name.clone(), host.to_owned()), ca))
+        })
+    });
+    let of_services = part.document.services.iter().filter_map(|(name, service)| {
+        stored_name(service.tls.as_ref()?.ca_file.as_ref()?).map(|ca| (CaUser::of_service(name), ca))
+    });
+    of_listeners.chain(of_services)
+}
+
+fn stored_name(credential: &Credential) -> Option<&String> {
+    if let Credential::Stored(name) = credential { Some(name) } else { None }
 }
 
 fn has_version_of(names: &BTreeSet<String>, name: &str) -> bool {

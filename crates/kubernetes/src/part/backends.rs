@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gogate_config::spec::{ServiceSpec, ServiceTlsSpec};
+use gogate_config::spec::{RouteSpec, ServiceSpec, ServiceTlsSpec};
 use k8s_openapi::api::core::v1::{self as core, ServicePort};
 
 use super::builder::PartBuilder;
@@ -119,6 +119,12 @@ impl<'a> PartBuilder<'a> {
         self.part.endpoint_sources.insert(name.clone(), source);
         self.default_services.extend(key.map(|key| (key, name.clone())));
         Ok(name)
+    }
+
+    /// Returns the Kubernetes Services to which a route forwards.
+    pub fn services_of<'s>(&'s self, route: &'s RouteSpec) -> impl Iterator<Item = &'s QualifiedName> {
+        let names = route.service.iter().chain(route.split.iter().flat_map(|share| &share.service));
+        names.filter_map(|name| Some(&self.part.endpoint_sources.get(name)?.service))
     }
 
     /// Returns whether a service that was added has no usable endpoint. The current unit is translated again when that changes.

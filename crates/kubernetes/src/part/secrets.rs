@@ -186,12 +186,16 @@ impl<'a> PartBuilder<'a> {
         Ok(contents.value("ca.crt")?.len())
     }
 
-    /// Stores the CA certificates in the key `ca.crt` of several Secrets or ConfigMaps as one bundle.
-    pub fn add_ca_bundle(&mut self, ids: &[ObjectId]) -> Result<Credential, String> {
-        if let Some(retained) = self.retained_secret(ids) {
-            return Ok(retained);
-        }
-        let sources = ids.iter().map(|id| self.contents(id)).collect::<Result<Vec<_>, _>>()?;
+    /// Stores the CA certificates in the key `ca.crt` of one Secret or ConfigMap.
+    pub fn add_ca(&mut self, id: &ObjectId) -> Result<Credential, String> {
+        let ids = std::slice::from_ref(id);
+        self.retained_secret(ids).map_or_else(|| self.add_ca_bundle(ids, ids), Ok)
+    }
+
+    /// Stores the CA certificates of the `usable` objects as one bundle. Its label has all `named` objects, so that a restarted controller
+    /// finds the bundle without reading them.
+    pub fn add_ca_bundle(&mut self, named: &[ObjectId], usable: &[ObjectId]) -> Result<Credential, String> {
+        let sources = usable.iter().map(|id| self.contents(id)).collect::<Result<Vec<_>, _>>()?;
         let (mut texts, mut hashes) = (Vec::new(), Vec::new());
         for source in &sources {
             let bundle = source.spec.ca_bundle().map_err(|problem| format!("{}: {problem}", source.id))?;
@@ -201,7 +205,7 @@ impl<'a> PartBuilder<'a> {
         let first = sources.first().ok_or("no CA certificate is named")?;
         let text = texts.join("\n");
         let hash = if let [only] = hashes[..] { only.clone() } else { sha256_hex(text.as_bytes()) };
-        self.add_labelled_secret(&label_of(ids), first, text, &hash)
+        self.add_labelled_secret(&label_of(named), first, text, &hash)
     }
 }
 

@@ -58,6 +58,8 @@ pub(crate) struct ServedEntries {
     routes_by_label: HashMap<EntryId, LabelledRoutes>,
     /// The label and the size of each route, by the route's listeners and match.
     pub(super) matches: HashMap<String, (EntryId, usize)>,
+    /// The keys of `matches` whose routes respond with 404.
+    not_found_matches: HashSet<String>,
     server_names: HashSet<String>,
     /// The namespaces that have routes for each host pattern, by listener.
     hosts_by_listener: HashMap<String, NamespacesByHost>,
@@ -100,6 +102,10 @@ impl ServedEntries {
             bytes,
             routes_by_label,
             matches,
+            not_found_matches: items(&active["routes"])
+                .filter(|route| is_not_found(route))
+                .map(match_of)
+                .collect(),
             hosts_by_listener: hosts_by_listener(active),
             expressions: items(&active["routes"]).filter_map(expression).collect(),
             server_names: server_names.flat_map(|entries| entries.keys().cloned()).collect(),
@@ -124,9 +130,10 @@ impl ServedEntries {
             || self.matches.contains_key(&match_at_host(&json!({ "listeners": [listener] }), hostname))
     }
 
-    /// Returns whether an active route differs from `route` only in having a wider host pattern.
+    /// Returns whether an active route differs from `route` only in having a wider host pattern. The routes that respond with 404 do not count.
     pub(super) fn has_wider_match_of(&self, route: &Value) -> bool {
-        wider_hosts(host_of(route)).any(|wider| self.matches.contains_key(&match_at_host(route, &wider)))
+        let mut wider = wider_hosts(host_of(route)).map(|host| match_at_host(route, &host));
+        wider.any(|own| self.matches.contains_key(&own) && !self.not_found_matches.contains(&own))
     }
 
     /// Returns whether an active route has the listeners and the match of `route`, whatever its name.
@@ -245,7 +252,7 @@ fn listener_bytes(name: &str, listener: &Value) -> Vec<(EntryId, usize)> {
 
 fn hosts_by_listener(document: &Value) -> HashMap<String, NamespacesByHost> {
     let mut by_listener = HashMap::<_, NamespacesByHost>::new();
-    for route in items(&document["routes"]).filter(|route| route["respond"]["status"] != 404) {
+    for route in items(&document["routes"]).filter(|route| !is_not_found(route)) {
         for listener in items(&route["listeners"]).filter_map(Value::as_str) {
             let namespaces =
                 by_listener.entry(listener.to_owned()).or_default().entry(host_of(route).to_owned());
@@ -259,6 +266,10 @@ fn hosts_by_listener(document: &Value) -> HashMap<String, NamespacesByHost> {
 
 fn claimed_bytes(document: &Value, claim: &ServerNameClaim) -> usize {
     document["listeners"][&claim.listener]["server_names"][&claim.server_name].to_string().len()
+}
+
+fn is_not_found(route: &Value) -> bool {
+    route["respond"]["status"] == 404
 }
 
 fn has_service(route: &Value) -> bool {

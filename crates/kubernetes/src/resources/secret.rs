@@ -1,6 +1,7 @@
 //! The contents of Secrets and ConfigMaps.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     sync::OnceLock,
 };
@@ -11,6 +12,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::kind::Kind;
+
+const PEM_KEYS: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 
 /// The text values of a Secret or ConfigMap. Binary values are left out, because the gateway cannot use them.
 #[derive(Default)]
@@ -57,12 +60,19 @@ impl Contents {
         let mut text = &object["data"];
         if kind == Kind::Secret {
             let encoded = Option::<BTreeMap<String, ByteString>>::deserialize(text)?.unwrap_or_default();
-            data.extend(
-                encoded.into_iter().filter_map(|(key, bytes)| Some((key, String::from_utf8(bytes.0).ok()?))),
-            );
+            for (key, ByteString(bytes)) in encoded {
+                let value = String::from_utf8_lossy(&bytes);
+                // The comments between PEM blocks may have any encoding.
+                if matches!(value, Cow::Borrowed(_)) || PEM_KEYS.contains(&key.as_str()) {
+                    data.insert(key, value.into_owned());
+                }
+            }
             text = &object["stringData"];
         }
         data.extend(Option::<BTreeMap<String, String>>::deserialize(text)?.unwrap_or_default());
+        for key in PEM_KEYS {
+            data.get_mut(key).into_iter().for_each(remove_control_characters);
+        }
         Ok(Self { data, ..Self::default() })
     }
 
@@ -92,5 +102,15 @@ impl Contents {
     /// Parses and checks `ca.crt`.
     pub fn ca_bundle(&self) -> Result<&CaBundle, String> {
         self.ca_bundle.get_or_init(|| CaBundle::parse(self.value("ca.crt")?)).as_ref().map_err(String::clone)
+    }
+}
+
+/// Removes the characters that other programs ignore in a PEM file, but that the gateway's secret store refuses. Ordinary text stays as it
+/// is, because the name of a stored secret depends on its text.
+fn remove_control_characters(pem: &mut String) {
+    let is_unwanted = |c: char| c.is_control() && c != '\t' || c == '\u{feff}';
+    if pem.lines().any(|line| line.contains(is_unwanted)) {
+        let lines = pem.split(['\r', '\n']).map(|line| line.replace(is_unwanted, ""));
+        *pem = Vec::from_iter(lines.filter(|line| !line.is_empty())).join("\n");
     }
 }

@@ -214,3 +214,22 @@ fn the_ca_bundle_of_another_namespace_does_not_displace_that_of_the_gateway() {
     let status = cluster.status(Kind::Gateway, "shop/edge")["listeners"][0].to_string();
     assert!(status.contains("with ConfigMap blog/ca, the CA certificates would exceed 60 KiB"), "{status}");
 }
+
+#[test]
+fn a_backend_tls_policy_reports_a_port_that_its_service_lacks() {
+    let mut cluster = Cluster::new();
+    cluster.route("shop/web", "[{ backendRefs: [{ name: old, port: 80 }] }]");
+    let (wrong, right) =
+        (json!({ "name": "old", "sectionName": "https" }), json!({ "name": "old", "sectionName": "http" }));
+    for (targets, expected) in [
+        (json!([wrong]), ["False TargetNotFound", "False TargetNotFound"]),
+        (json!([wrong, right]), ["True Accepted", "False TargetNotFound"]),
+        (json!([right]), ["True Accepted", "True ResolvedRefs"]),
+    ] {
+        let validation = json!({ "hostname": "old.test", "wellKnownCACertificates": "System" });
+        let spec = json!({ "targetRefs": targets, "validation": validation });
+        cluster.add(Kind::BackendTlsPolicy, "shop/tls", &json!({ "spec": spec }).to_string());
+        let status = &cluster.status(Kind::BackendTlsPolicy, "shop/tls")["ancestors"][0];
+        assert_eq!(["Accepted", "ResolvedRefs"].map(|name| condition(status, name)), expected, "{targets}");
+    }
+}

@@ -232,14 +232,11 @@ fn an_expression_without_host_names_precedes_the_wildcard_paths_of_its_namespace
 #[test]
 fn the_protection_of_another_teams_service_stays_closed_while_its_listener_does_not_work() {
     for (is_granted, expected) in [(true, "500"), (false, "blog/web")] {
-        let (mut cluster, mut own, mut protected) =
-            (cluster(), listener("app", "app.shop.test"), protected_rule("/admin"));
+        let (mut cluster, mut protected) = (cluster(), protected_rule("/admin"));
         if is_granted {
             cluster.grant("blog", "HTTPRoute", "Service");
         }
-        own["tls"]["certificateRefs"][0]["name"] = json!("typo");
-        let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
-        cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "spec": spec }).to_string());
+        add_broken_set(&mut cluster);
         protected["backendRefs"][0]["namespace"] = json!("blog");
         add_route(&mut cluster, "shop/admin", "ListenerSet", &[], &[protected]);
         add_route(&mut cluster, "blog/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
@@ -570,5 +567,63 @@ fn a_rule_that_cannot_exclude_all_denied_paths_is_closed_with_an_event() {
         let is_closed =
             |own: &&Warning| own.object.name.name == "open" && own.message.contains("more than 64 rules");
         assert_eq!(warnings.iter().filter(is_closed).count(), events, "{count} rules");
+    }
+}
+
+/// Adds the ListenerSet `shop/edge` for `app.shop.test`, whose Secret does not exist.
+fn add_broken_set(cluster: &mut Cluster) {
+    let mut own = listener("app", "app.shop.test");
+    own["tls"]["certificateRefs"][0]["name"] = json!("typo");
+    let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
+    cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "spec": spec }).to_string());
+}
+
+#[test]
+fn an_unserved_protection_closes_only_the_routes_of_another_team_that_reach_the_same_pods() {
+    for (app, expected) in [("web", "500"), ("login", "blog/web")] {
+        let (mut cluster, mut protected) = (cluster(), protected_rule("/"));
+        for (name, app) in [("blog/old", "web"), ("blog/login", app)] {
+            cluster.add(
+                Kind::Service,
+                name,
+                &format!("spec: {{ selector: {{ app: {app} }}, ports: [{{ port: 80 }}] }}"),
+            );
+        }
+        cluster.grant("blog", "HTTPRoute", "Service");
+        add_broken_set(&mut cluster);
+        protected["backendRefs"] = json!([{ "name": "login", "namespace": "blog", "port": 80 }]);
+        add_route(&mut cluster, "shop/portal", "ListenerSet", &[], &[protected]);
+        add_route(&mut cluster, "blog/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
+        assert_eq!(targets(&cluster, ["app.shop.test/"]), [expected], "{app}");
+    }
+}
+
+#[test]
+fn a_blocked_path_stays_closed_while_its_listener_set_does_not_work() {
+    let with_policy = json!([{ "name": "old", "port": 80, "filters": protected_rule("/")["filters"] }]);
+    for backends in [json!([]), json!([{ "name": "old", "port": 80, "weight": 0 }]), with_policy] {
+        let (mut cluster, mut blocked) = (cluster(), rule("PathPrefix", "/actuator"));
+        blocked["backendRefs"] = backends;
+        add_broken_set(&mut cluster);
+        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
+        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/"), blocked.clone()]);
+        assert_eq!(
+            targets(&cluster, ["app.shop.test/actuator", "app.shop.test/"]),
+            ["500", "shop/open"],
+            "{blocked}"
+        );
+    }
+}
+
+#[test]
+fn a_protected_rule_does_not_change_the_order_of_the_other_rules_of_its_route() {
+    let mut cluster = cluster();
+    set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
+    add_route(&mut cluster, "shop/front", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
+    add_route(&mut cluster, "shop/api", "Gateway", &[], &[rule("PathPrefix", "/api")]);
+    let rules = [rule("PathPrefix", "/api/v1"), protected_rule("/debug")];
+    for rules in [&rules[..1], &rules] {
+        add_route(&mut cluster, "shop/all", "Gateway", &["*.shop.test"], rules);
+        assert_eq!(targets(&cluster, ["app.shop.test/api/v1/orders"]), ["shop/api"]);
     }
 }

@@ -164,3 +164,20 @@ fn a_route_with_too_many_copies_loses_only_the_listeners_that_do_not_serve_it_ye
         assert!(routes.iter().filter(is_on_new_port).all(|route| route["service"].is_null()));
     });
 }
+
+#[test]
+fn a_catch_all_without_host_names_does_not_keep_a_new_listener_from_other_teams() {
+    let (own, further) = (listener("a.x.test", 80), listener("b.x.test", 80));
+    let servers = servers_with_a_catalog(std::slice::from_ref(&own), &[], &[], 20 << 10);
+    apply_change(&servers, |state| {
+        set_listeners(state, &[own, further]);
+        add_route(state, "saas/blog", &["b.x.test"], &["/blog".to_owned()], &[]);
+    });
+    servers.update(|state| {
+        assert!(part_contains(state, "k8s.saas.blog."));
+        assert_eq!(
+            ["a.x.test", "b.x.test"].map(|host| forwarded_paths(state, host)),
+            [ROUTES * PATHS_PER_ROUTE, 0]
+        );
+    });
+}

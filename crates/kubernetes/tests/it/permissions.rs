@@ -2,10 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::{
-    mock_servers::{MockServers, MockState},
-    secret_store::key_pair,
-};
+use crate::mock_servers::{MockServers, MockState};
 
 fn set_object(state: &mut MockState, kind: &'static str, yaml: &str) {
     let mut object: Value = serde_saphyr::from_str(yaml).unwrap();
@@ -265,42 +262,4 @@ fn a_backend_receives_no_requests_while_its_tls_policies_are_unknown() {
         state.forbidden.clear();
     });
     servers.wait_until(|state| state.parts.last().unwrap()["services"].is_object());
-}
-
-#[test]
-fn an_unreadable_ca_among_several_is_reported_before_a_restart_leaves_it_out() {
-    let servers = servers_with_udp_route();
-    let mut data = key_pair();
-    data["ca.crt"] = data["tls.crt"].clone();
-    let metadata = json!({ "name": "tls", "namespace": "shop" });
-    let gateway = "metadata: { name: edge, namespace: shop }
-spec:
-  gatewayClassName: gogate
-  listeners: [{ name: web, protocol: HTTPS, port: 443, tls: { certificateRefs: [{ name: tls }] } }]
-  tls: { frontend: { default: { validation: { caCertificateRefs: [{ kind: Secret, name: tls }, { kind: ConfigMap, name: tls }] } } } }";
-    servers.update(|state| {
-        set_object(state, "gateways", gateway);
-        state.objects.insert("secrets", vec![json!({ "metadata": metadata, "stringData": data })]);
-        let partner = json!({ "ca.crt": key_pair()["tls.crt"] });
-        state.objects.insert("configmaps", vec![json!({ "metadata": metadata, "data": partner })]);
-    });
-    let reports = |state: &MockState, text: &str| {
-        state.statuses.get("edge").is_some_and(|status| status.to_string().contains(text))
-    };
-    let client_ca = |state: &mut MockState| {
-        let listeners = state.parts.last().unwrap()["listeners"].as_object().unwrap();
-        listeners.values().next().unwrap()["tls"]["client_ca_file"].as_str().unwrap().to_owned()
-    };
-    let controller = servers.start_controller();
-    servers.wait_until(|state| reports(state, "ResolvedRefs"));
-    let both = servers.update(client_ca);
-
-    servers.update(|state| state.forbidden.insert("configmaps"));
-    servers.wait_until(|state| reports(state, "will leave out its certificates after a restart"));
-    assert_eq!(servers.update(client_ca), both);
-
-    drop(controller);
-    let _controller = servers.start_controller();
-    servers.wait_until(|state| reports(state, "does not exist, or the controller may not read it"));
-    assert_ne!(servers.update(client_ca), both);
 }
