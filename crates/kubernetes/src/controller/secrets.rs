@@ -98,9 +98,11 @@ impl<'a> SecretSync<'a> {
     pub async fn store(&mut self, part: &Part, rejections: &mut Rejections) -> Result<bool, Error> {
         self.unused.clear();
         self.backlog.retain(|secret| part.secret_owners.contains_key(&secret.name));
+        let additional = rejections
+            .active
+            .additional_secrets(part, part.secrets.keys().filter(|name| !self.stored.contains(*name)));
         // Releases before 0.6.0 cannot keep space free.
-        let is_additional =
-            |name| !rejections.active.lacks_format_9 && !rejections.active.uses_version_of(name);
+        let is_additional = |name| !rejections.active.lacks_format_9 && additional.contains(name);
         let mut missing: Vec<_> = (part.secrets.iter().filter(|(name, _)| !self.stored.contains(*name)))
             .map(|(name, value)| NewSecret {
                 name: name.clone(),

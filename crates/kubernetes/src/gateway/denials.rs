@@ -17,7 +17,7 @@ use super::{
     matches::beginning_of,
     precedence::PathRank,
     references::resolve,
-    rules::is_protected_rule,
+    rules::{blocks_requests, is_protected_rule},
 };
 use crate::{
     part::{PartBuilder, RouteOutcome, Tier, names::derived_name, namespaces_of, values::fixed_response},
@@ -28,6 +28,9 @@ use crate::{
     },
     status::{Feedback, Warning},
 };
+
+/// The labels of the pods of a Service.
+type Selector = BTreeMap<String, String>;
 
 /// The requests that a protected match might have received at one listener and host.
 pub(super) struct Denial {
@@ -61,23 +64,6 @@ pub(super) enum DenialCause {
     /// Like `WiderHost`, but the routes that name the host would precede the route on its own listener too. Only those that are not attached
     /// to that listener's object are therefore denied.
     WiderHostBehindNamedRoutes,
-}
-
-/// The routes that a denial divides.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Scope<'a> {
-    All,
-    /// The routes of this namespace, and those that forward to its Services.
-    Namespace(&'a str),
-    /// The routes that forward to the Services of this namespace that have this selector. The Services without a selector count as one.
-    Pods(&'a str, Option<&'a BTreeMap<String, String>>),
-}
-
-impl<'a> Scope<'a> {
-    fn of_service(snapshot: &'a Snapshot, name: &QualifiedName) -> Option<Self> {
-        let service = snapshot.services.get(name)?;
-        Some(Self::Pods(service.namespace(), service.spec.selector.as_ref()))
-    }
 }
 
 /// Returns a route that responds with 500 to the requests of `route`.
@@ -180,13 +166,16 @@ pub(super) fn apply(
             | DenialCause::WiderHostBehindNamedRoutes => false,
         };
         if !denies_all_namespaces || !matches!(builder.add_route(response.clone()), Ok(RouteOutcome::Added)) {
-            let mut affected = BTreeSet::from([namespace.map_or(Scope::All, Scope::Namespace)]);
-            // The owners of the pods rely on this protection. A mistake in the route itself must not close their routes, however.
+            let mut affected = BTreeSet::from([(namespace, None)]);
+            // The owners of the Services rely on this protection. A mistake in the route itself must not close their routes, however.
             if !matches!(cause, DenialCause::Route | DenialCause::UnusableListener) {
-                affected.extend(protected_pods(builder.snapshot, owner));
+                let services = protected_services(builder.snapshot, owner);
+                affected.extend(services.map(|(namespace, selector)| (Some(namespace), selector)));
             }
-            for key in affected.into_iter().flat_map(|scope| places().map(move |place| (scope, place))) {
-                by_place.entry(key).or_default().push(denial);
+            for (namespace, selector) in affected {
+                places().for_each(|place| {
+                    by_place.entry((namespace, place)).or_default().push((denial, selector));
+                });
             }
         }
     }
@@ -194,11 +183,14 @@ pub(super) fn apply(
     let mut fully_denied = BTreeSet::new();
     for (index, route) in routes.iter().enumerate().filter(|(_, own)| own.spec.respond.is_none()) {
         let place = (&route.spec.listeners, host_of(&route.spec).trim_start_matches('*'));
-        let pods =
-            builder.services_of(&route.spec).filter_map(|name| Scope::of_service(builder.snapshot, name));
-        let scopes =
-            BTreeSet::from_iter(namespaces_of(route).map(Scope::Namespace).chain(pods).chain([Scope::All]));
-        let candidates = scopes.into_iter().filter_map(|scope| by_place.get(&(scope, place))).flatten();
+        let related = BTreeSet::from_iter(namespaces_of(route).map(Some).chain([None]));
+        let candidates =
+            related.into_iter().filter_map(|namespace| by_place.get(&(namespace, place))).flatten();
+        let may_reach = |selector| {
+            builder.services_of(&route.spec).any(|name| may_share_pods(builder.snapshot, name, selector))
+        };
+        let candidates =
+            candidates.filter_map(|&(denial, selector)| selector.is_none_or(may_reach).then_some(denial));
         let mut conditions = route.spec.r#match.clone().unwrap_or_default();
         let beginning = beginning_of(&conditions);
         let reaching = candidates.filter(|denial| {
@@ -207,7 +199,7 @@ pub(super) fn apply(
             denial.reaches(&route.spec, &beginning)
                 && !route.owner.as_deref().zip(denial.spared_parent.as_ref()).is_some_and(is_spared)
         });
-        // A denial can be filed under several of the route's scopes.
+        // A denial can be filed under several of the route's namespaces.
         let mut names = HashSet::new();
         let reaching: Vec<_> =
             reaching.filter(|denial| names.insert(&denial.response.name)).take(EXCLUSIONS_MAX + 1).collect();
@@ -232,13 +224,25 @@ fn has_parent(snapshot: &Snapshot, route: &ObjectId, parent: &ObjectId) -> bool 
     references.any(|own| own.target(Kind::Gateway, &route.name.namespace).as_ref() == Some(parent))
 }
 
-/// Returns the pods to which the protected rules of `route` may forward.
-fn protected_pods<'a>(snapshot: &'a Snapshot, route: &'a Object<Route>) -> impl Iterator<Item = Scope<'a>> {
-    let protected = route.spec.rules.iter().filter(|rule| is_protected_rule(route, rule));
-    let references = protected.flat_map(|rule| &rule.backend_refs).map(|backend| &backend.reference);
-    let granted =
-        references.filter_map(|own| resolve(snapshot, &route.id, own, &[Kind::Service], "InvalidKind").ok());
-    granted.filter_map(|service| Scope::of_service(snapshot, &service.name))
+/// Returns the namespace and the selector of each Service that the protected rules of `route` guard.
+fn protected_services<'a>(
+    snapshot: &'a Snapshot,
+    route: &'a Object<Route>,
+) -> impl Iterator<Item = (&'a str, Option<&'a Selector>)> {
+    // A rule without backends guards those of the other rules.
+    let has_block = route.spec.rules.iter().any(|rule| blocks_requests(route, rule));
+    let guarded = route.spec.rules.iter().filter(move |rule| has_block || is_protected_rule(route, rule));
+    guarded.flat_map(|rule| &rule.backend_refs).filter_map(|backend| {
+        let id = resolve(snapshot, &route.id, &backend.reference, &[Kind::Service], "InvalidKind").ok()?;
+        let service = snapshot.services.get(&id.name)?;
+        Some((service.namespace(), service.spec.selector.as_ref()))
+    })
+}
+
+/// Returns `false` only if the Service requires another value for one of the labels of `selector`.
+fn may_share_pods(snapshot: &Snapshot, service: &QualifiedName, selector: &Selector) -> bool {
+    let own = snapshot.services.get(service).and_then(|service| service.spec.selector.as_ref());
+    own.into_iter().flatten().all(|(label, value)| selector.get(label).is_none_or(|other| other == value))
 }
 
 fn excess_warning(object: ObjectId) -> Warning {

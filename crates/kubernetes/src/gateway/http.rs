@@ -179,7 +179,7 @@ impl<'a> Placement<'_, 'a> {
             Err(problem) if is_protected && resolver.builder.has_invalid_match(host, conditions) => {
                 adjustments.denials.push(denial_of(widen(conditions.clone())));
                 Err(problem
-                    + "; because the rule has policies, this namespace's routes respond with 500 to the requests that it might match")
+                    + "; because the rule has policies or blocks a path, this namespace's routes respond with 500 to the requests that it might match")
             }
             result => {
                 adjustments.expressions.extend(expression);

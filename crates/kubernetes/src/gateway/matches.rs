@@ -44,12 +44,6 @@ pub(super) fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &Mat
 /// Returns one small match that accepts at least the requests of all `rules`, or `None` if there is no rule.
 pub(super) fn covering_match<'a>(rules: impl Iterator<Item = &'a Rule>) -> Option<MatchSpec> {
     const SEGMENTS_MAX: usize = 16;
-    let first_segment = |source: &Match| {
-        let (conditions, _) = translate_path(source).ok()?;
-        let path = conditions.path.or(conditions.path_prefix).map(|path| regex::escape(&path));
-        let start = literal_start(&path.or(conditions.path_regex)?);
-        Some(start.split('/').nth(1)?.to_owned()).filter(|segment| !segment.is_empty())
-    };
     let mut segments = BTreeSet::new();
     for rule in rules {
         segments
@@ -58,6 +52,14 @@ pub(super) fn covering_match<'a>(rules: impl Iterator<Item = &'a Rule>) -> Optio
     let known = segments.iter().cloned().collect::<Option<Vec<_>>>().filter(|all| all.len() <= SEGMENTS_MAX);
     let regex = known.map_or_else(|| "/.*".to_owned(), |all| format!("/(?:{}).*", all.join("|")));
     (!segments.is_empty()).then(|| path_regex(regex))
+}
+
+/// Returns the text with which the first segment of every path of a match begins, unless that text is empty.
+pub(super) fn first_segment(source: &Match) -> Option<String> {
+    let (conditions, _) = translate_path(source).ok()?;
+    let path = conditions.path.or(conditions.path_prefix).map(|path| regex::escape(&path));
+    let start = literal_start(&path.or(conditions.path_regex)?);
+    Some(start.split('/').nth(1)?.to_owned()).filter(|segment| !segment.is_empty())
 }
 
 pub(super) fn translate_match(source: &Match) -> Result<(MatchSpec, PathRank), String> {

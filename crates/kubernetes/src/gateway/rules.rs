@@ -11,7 +11,7 @@ use super::{
     backends::{BackendResolver, weighted_backends},
     external_auth::{FORWARD_AUTH_ANNOTATION, add_external_auth, find_external_auth},
     filters::{extend_policy, mirror_percent, translate_redirect},
-    matches::is_catch_all,
+    matches::{first_segment, is_catch_all, matches_of_rule},
     references::gogate_annotations,
     sessions::{Session, translate_session},
 };
@@ -21,7 +21,7 @@ use crate::{
         Kind,
         gateway_api::{Listener, Reference},
         object::Object,
-        routes::{Filter, Route, Rule},
+        routes::{Filter, Match, Route, Rule},
     },
     status::Failure,
 };
@@ -194,14 +194,19 @@ pub(super) fn is_protected_rule(route: &Object<Route>, rule: &Rule) -> bool {
         rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
     gogate_annotations(route).any(|name| name != FORWARD_AUTH_ANNOTATION)
         || filters.any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
-        || blocks_requests(rule)
+        || blocks_requests(route, rule)
 }
 
-/// A rule without backends is the Gateway API's way to block a path. A catch-all does not count, because a route without rules has one.
-fn blocks_requests(rule: &Rule) -> bool {
-    rule.backend_refs.iter().all(|backend| backend.weight == Some(0))
+/// A rule without backends is the Gateway API's way to block requests. It counts only if it blocks whole paths with a known beginning, because
+/// its denial would otherwise close the whole host. A catch-all counts beside other rules, but not as the default of a route without rules.
+pub(super) fn blocks_requests(route: &Object<Route>, rule: &Rule) -> bool {
+    let blocks_path = |own: &Match| {
+        let is_unconditional = own.method.is_none() && own.headers.is_empty() && own.query_params.is_empty();
+        is_unconditional && first_segment(own).is_some() || is_catch_all(own) && route.spec.rules.len() > 1
+    };
+    rule.backend_refs.is_empty()
         && rule.filters.iter().all(|filter| filter.r#type != "RequestRedirect")
-        && !rule.matches.iter().all(is_catch_all)
+        && matches_of_rule(rule).iter().all(blocks_path)
 }
 
 pub(super) fn is_protected(route: &Object<Route>) -> bool {

@@ -182,7 +182,7 @@ fn classify_nginx(name: &str, value: &str) -> Support {
         _ if name.contains("buffer") => Ignored("gogate streams bodies and sizes its own buffers"),
         "proxy-next-upstream-timeout" => Ignored("all attempts together are limited by `proxy-read-timeout`"),
         // These are the names of nginx's directives, which people often mistake for annotations.
-        _ if name.starts_with("client") && name.ends_with("size") => {
+        _ if name.contains("client") && name.ends_with("size") => {
             Ignored("ingress-nginx ignores it too; use `proxy-body-size`")
         }
         _ if name.starts_with("client") && name.ends_with("timeout") => {

@@ -30,9 +30,13 @@ const PREFIX_PRIORITY_MAX: usize = 999;
 /// The directives whose effect no client notices, or that request what the gateway does anyway.
 const SILENT_DIRECTIVES: [&str; 4] = ["access_log", "log_not_found", "proxy_http_version", "server_tokens"];
 
+/// The directives that ingress-nginx writes into every location from its annotations, so that a snippet cannot change them.
+const OVERRIDDEN_DIRECTIVES: [&str; 4] =
+    ["client_max_body_size", "proxy_connect_timeout", "proxy_read_timeout", "proxy_send_timeout"];
+
 /// A response header whose name contains one of these words may restrict what browsers and caches do.
 const RESTRICTING_HEADER_WORDS: [&str; 8] =
-    ["cache", "cookie", "disposition", "expires", "options", "policy", "security", "vary"];
+    ["cache-control", "cookie", "disposition", "expires", "options", "policy", "security", "vary"];
 
 #[derive(Default)]
 pub(super) struct Snippets {
@@ -112,7 +116,7 @@ impl Snippets {
 
     /// Returns whether a directive can be left out.
     fn skips(&mut self, name: &str) -> bool {
-        let is_tuning = snippet::is_tuning(name);
+        let is_tuning = snippet::is_tuning(name) || OVERRIDDEN_DIRECTIVES.contains(&name);
         self.ignored.extend(
             (is_tuning && !SILENT_DIRECTIVES.contains(&name)).then(|| format!("the directive `{name}`")),
         );
@@ -238,6 +242,7 @@ fn words(directive: &Statement) -> Vec<&str> {
 /// Replaces the variables that ingress-nginx defines with their counterparts in nginx.
 fn with_standard_variables(text: &str) -> String {
     text.replace("$best_http_host", "$host")
+        .replace("$req_id", "$request_id")
         .replace("$server_name", "$host")
         .replace("$pass_access_scheme", "$scheme")
 }

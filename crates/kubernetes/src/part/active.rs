@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
+    mem::replace,
     ops::Bound,
 };
 
@@ -15,8 +16,8 @@ use super::{
 };
 use crate::resources::{Kind, QualifiedName};
 
-/// The number of removed certificates that may return when the nodes' memory is full. They fit into the reserve of a small node.
-const REMOVED_KEY_PAIRS_MAX: usize = 100;
+/// The number of removed certificates, and that of removed CAs, that may return when the nodes' memory is full. They fit into the reserve of a small node.
+const REMOVED_SECRETS_MAX: usize = 100;
 
 /// An entry of the document that verifies its peers with stored CA certificates.
 #[derive(PartialEq, Eq, Hash)]
@@ -50,6 +51,8 @@ pub(crate) struct ActiveDocument {
     pub other_secrets: BTreeSet<String>,
     /// The stored CA certificates of each listener, server name and service, by its [`CaUser`].
     pub cas: HashMap<CaUser, String>,
+    /// The latest entries that have lost their CA certificates, oldest first. The gateway cannot report them.
+    pub removed_cas: VecDeque<(CaUser, String)>,
     /// The CA certificates of the next part that take the place of other ones, each with the name of its predecessor.
     pub replaced_cas: HashMap<String, String>,
     /// The name of each key pair with each host for which it is served.
@@ -71,7 +74,7 @@ impl ActiveDocument {
         self.served_entries = None;
         let removed: Vec<_> = self.key_pairs_missing_from(part).cloned().collect();
         self.removed_key_pairs.extend(removed);
-        self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_KEY_PAIRS_MAX));
+        self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_SECRETS_MAX));
         self.key_pairs.clone_from(&part.key_pairs);
         self.other_secrets =
             part.secret_owners.keys().filter(|name| !part.key_pairs.contains(*name)).cloned().collect();
@@ -88,24 +91,51 @@ impl ActiveDocument {
             .collect();
         self.served_hosts =
             served_hosts(part).map(|(pair, host)| (pair.to_owned(), host.to_owned())).collect();
-        self.cas = cas(part).map(|(user, name)| (user, name.clone())).collect();
+        let previous = replace(&mut self.cas, cas(part).map(|(user, name)| (user, name.clone())).collect());
+        self.removed_cas.extend(previous);
+        self.removed_cas.retain(|(user, _)| !self.cas.contains_key(user));
+        self.removed_cas.drain(..self.removed_cas.len().saturating_sub(REMOVED_SECRETS_MAX));
     }
 
-    /// Finds the CA certificates of `part` that a served entry uses in place of those from other objects. They count as renewals, because
-    /// the entry refuses all peers without them. Only one successor counts for each predecessor, which bounds the growth.
+    /// Finds the CA certificates of `part` that an entry uses in place of those from other objects, or after a gap. They count as renewals,
+    /// because the entry refuses all peers without them.
     pub fn record_replaced_cas(&mut self, part: &Part) {
-        self.replaced_cas.clear();
-        let mut replaced = HashSet::new();
-        for (user, name) in cas(part).filter(|(_, name)| !has_version_of(&self.other_secrets, name)) {
-            if let Some(previous) = self.cas.get(&user).filter(|previous| replaced.insert(*previous)) {
-                self.replaced_cas.insert(name.clone(), previous.clone());
+        let removed = |user| self.removed_cas.iter().find(|(own, _)| *own == user).map(|(_, name)| name);
+        let new = cas(part).filter(|(_, name)| !has_version_of(&self.other_secrets, name));
+        self.replaced_cas = new
+            .filter_map(|(user, name)| {
+                Some((name.clone(), self.cas.get(&user).or_else(|| removed(user))?.clone()))
+            })
+            .collect();
+    }
+
+    /// Returns those of the `new` secrets of `part` that take the place of no other secret. A namespace may add one secret for each that it
+    /// stops using, because tools such as Kustomize give every version of a Secret a new name.
+    pub fn additional_secrets<'a>(
+        &self,
+        part: &Part,
+        new: impl Iterator<Item = &'a String>,
+    ) -> HashSet<&'a String> {
+        let mut additional = Vec::from_iter(
+            new.filter(|name| !self.uses_version_of(name) && self.removed_version_of(name).is_none()),
+        );
+        if !additional.is_empty() {
+            let used: BTreeSet<_> = part.secret_owners.keys().cloned().collect();
+            for lost in self.key_pairs.union(&self.other_secrets).filter(|name| !has_version_of(&used, name))
+            {
+                let is_successor = |name: &&String| namespace_of_entry(name) == namespace_of_entry(lost);
+                if let Some(index) = additional.iter().position(is_successor) {
+                    additional.remove(index);
+                }
             }
         }
+        HashSet::from_iter(additional)
     }
 
     /// Takes over what only the controller remembers from an `earlier` reading of the document.
     pub fn inherit(&mut self, earlier: Self) {
         self.removed_key_pairs = earlier.removed_key_pairs;
+        self.removed_cas = earlier.removed_cas;
         self.secret_bytes = earlier.secret_bytes;
         self.recent_entries = earlier.recent_entries;
     }

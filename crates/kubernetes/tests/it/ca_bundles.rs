@@ -116,3 +116,25 @@ fn an_unreadable_ca_among_several_is_reported_before_a_restart_leaves_it_out() {
     drop(controller);
     assert_ne!(synchronize(&servers), both);
 }
+
+#[test]
+fn a_ca_returns_after_a_gap_while_the_store_is_full() {
+    let servers = servers_with_cas(&["first"]);
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| reports(state, "ResolvedRefs"));
+    let before = servers.update(stored_cas);
+    let removed = servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((0, 409, "secret-store-full")), 100);
+        state.watch_generation += 1;
+        state.objects.remove("configmaps").unwrap()
+    });
+    servers.wait_until(|state| {
+        reports(state, "NoValidCACertificate") && !state.secrets.iter().any(|name| name.contains("first"))
+    });
+    servers.update(|state| {
+        state.objects.insert("configmaps", removed);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| !reports(state, "NoValidCACertificate"));
+    assert_eq!(servers.update(stored_cas), before);
+}

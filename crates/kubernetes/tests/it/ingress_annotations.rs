@@ -204,6 +204,12 @@ fn annotations_that_restrict_nothing_are_served_with_a_warning() {
             "the response header `request-id`",
         ),
         ("configuration-snippet", "add_header X-Pod $upstream_addr always;", "the response header `x-pod`"),
+        ("configuration-snippet", "add_header X-Cache-Status $upstream_cache_status;", "`x-cache-status`"),
+        (
+            "server-snippet",
+            "client_max_body_size 50m; proxy_set_header X-Request-ID $req_id;",
+            "`client_max_body_size`",
+        ),
         ("backend-protocol", "AUTO_HTTP", "otherwise HTTP"),
     ] {
         let cluster = annotated(&[(name, value)]);

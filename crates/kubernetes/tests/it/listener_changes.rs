@@ -580,13 +580,15 @@ fn add_broken_set(cluster: &mut Cluster) {
 
 #[test]
 fn an_unserved_protection_closes_only_the_routes_of_another_team_that_reach_the_same_pods() {
-    for (app, expected) in [("web", "500"), ("login", "blog/web")] {
+    for (selector, expected) in
+        [("app: web", "500"), ("app: web, version: v1", "500"), ("app: login", "blog/web")]
+    {
         let (mut cluster, mut protected) = (cluster(), protected_rule("/"));
-        for (name, app) in [("blog/old", "web"), ("blog/login", app)] {
+        for (name, selector) in [("blog/old", "app: web"), ("blog/login", selector)] {
             cluster.add(
                 Kind::Service,
                 name,
-                &format!("spec: {{ selector: {{ app: {app} }}, ports: [{{ port: 80 }}] }}"),
+                &format!("spec: {{ selector: {{ {selector} }}, ports: [{{ port: 80 }}] }}"),
             );
         }
         cluster.grant("blog", "HTTPRoute", "Service");
@@ -594,14 +596,14 @@ fn an_unserved_protection_closes_only_the_routes_of_another_team_that_reach_the_
         protected["backendRefs"] = json!([{ "name": "login", "namespace": "blog", "port": 80 }]);
         add_route(&mut cluster, "shop/portal", "ListenerSet", &[], &[protected]);
         add_route(&mut cluster, "blog/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/")]);
-        assert_eq!(targets(&cluster, ["app.shop.test/"]), [expected], "{app}");
+        assert_eq!(targets(&cluster, ["app.shop.test/"]), [expected], "{selector}");
     }
 }
 
 #[test]
 fn a_blocked_path_stays_closed_while_its_listener_set_does_not_work() {
     let with_policy = json!([{ "name": "old", "port": 80, "filters": protected_rule("/")["filters"] }]);
-    for backends in [json!([]), json!([{ "name": "old", "port": 80, "weight": 0 }]), with_policy] {
+    for backends in [json!([]), with_policy] {
         let (mut cluster, mut blocked) = (cluster(), rule("PathPrefix", "/actuator"));
         blocked["backendRefs"] = backends;
         add_broken_set(&mut cluster);
@@ -626,4 +628,48 @@ fn a_protected_rule_does_not_change_the_order_of_the_other_rules_of_its_route() 
         add_route(&mut cluster, "shop/all", "Gateway", &["*.shop.test"], rules);
         assert_eq!(targets(&cluster, ["app.shop.test/api/v1/orders"]), ["shop/api"]);
     }
+}
+
+#[test]
+fn a_block_closes_a_served_host_only_if_it_blocks_the_whole_host() {
+    let block = |r#match: Value| json!({ "matches": [r#match] });
+    let regex = |regex: &str| block(json!({ "path": { "type": "RegularExpression", "value": regex } }));
+    for (blocked, expected) in [
+        (regex(r".*\.php"), "shop/open"),
+        (regex(r".*/\.(?!well-known).*"), "shop/open"),
+        (block(json!({ "method": "TRACE" })), "shop/open"),
+        (block(json!({ "path": { "value": "/" } })), "500"),
+    ] {
+        let mut cluster = cluster();
+        add_broken_set(&mut cluster);
+        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
+        add_route(
+            &mut cluster,
+            "shop/app",
+            "ListenerSet",
+            &[],
+            &[rule("PathPrefix", "/public"), blocked.clone()],
+        );
+        assert_eq!(targets(&cluster, ["app.shop.test/products"]), [expected], "{blocked}");
+    }
+}
+
+#[test]
+fn an_invalid_expression_without_backends_does_not_close_its_host() {
+    let (mut cluster, mut blocked) = (cluster(), rule("RegularExpression", r".*/\.(?!well-known).*"));
+    blocked["backendRefs"] = json!([]);
+    add_route(&mut cluster, "shop/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/"), blocked]);
+    assert_eq!(targets(&cluster, ["app.shop.test/products"]), ["shop/web"]);
+}
+
+#[test]
+fn an_unserved_block_guards_the_service_of_another_team_to_which_its_route_forwards() {
+    let (mut cluster, mut open, mut blocked) =
+        (cluster(), rule("PathPrefix", "/"), rule("PathPrefix", "/admin"));
+    (open["backendRefs"][0]["namespace"], blocked["backendRefs"]) = (json!("blog"), json!([]));
+    cluster.grant("blog", "HTTPRoute", "Service");
+    add_broken_set(&mut cluster);
+    add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[open, blocked]);
+    add_route(&mut cluster, "blog/web", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
+    assert_eq!(targets(&cluster, ["app.shop.test/admin", "app.shop.test/"]), ["500", "blog/web"]);
 }

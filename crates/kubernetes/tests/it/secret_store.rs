@@ -376,3 +376,20 @@ fn an_older_ingress_whose_routes_grow_beyond_the_part_displaces_no_served_one() 
         assert!(has_event(state, 0, "8 MiB") && !has_event(state, 1, "8 MiB"), "{:?}", state.events);
     });
 }
+
+#[test]
+fn a_secret_can_get_a_new_name_while_the_store_is_full() {
+    let servers = servers_with_sites(1);
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    drop(controller);
+    servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((0, 409, "secret-store-full")), 100);
+        state.objects.get_mut("secrets").unwrap()[0]["metadata"]["name"] = json!("renamed");
+        state.objects.get_mut("ingresses").unwrap()[0]["spec"]["tls"][0]["secretName"] = json!("renamed");
+    });
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.len() > 1);
+    servers
+        .update(|state| assert!(state.parts[1].to_string().contains("shop.renamed."), "{}", state.parts[1]));
+}
