@@ -46,7 +46,7 @@ pub(super) struct Snippets {
     pub response: Option<Box<RouteSpec>>,
     /// The routes of the `location` blocks and of the server's directives, which apply to all paths of a host.
     pub locations: Vec<SnippetRoute>,
-    /// The descriptions of what is left out: directives that only tune nginx, and response headers with variables.
+    /// One phrase for each directive or response header that is not translated, for the event that warns the owner.
     pub ignored: Vec<String>,
     /// Whether a `server-snippet` could not be translated.
     pub has_host_failure: bool,

@@ -176,8 +176,8 @@ impl CompiledListener {
             if server_name == Some(&host) { wanted } else { server_name.and_then(|name| self.find(name)) };
         let may_share = wanted.map(std::ptr::from_ref) == selected.map(std::ptr::from_ref)
             || !wanted.into_iter().chain(selected).any(|entry| entry.is_isolated);
-        // The document may have changed since the handshake. Each request verifies the client again with the settings of its server name,
-        // which is sufficient if the handshake has asked for a certificate.
+        // The CAs may have changed since the handshake, so each request checks the client's certificate against the current CAs of the
+        // connection's server name. `host` must use the same CAs. If client authentication was turned on or off, the client must reconnect.
         let verification = tls.client_verification();
         may_share
             && self.settings_of(selected).0.is_some_and(|own| own.client_verification() == verification)
