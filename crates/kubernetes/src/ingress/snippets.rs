@@ -30,9 +30,14 @@ const PREFIX_PRIORITY_MAX: usize = 999;
 /// The directives whose effect no client notices, or that request what the gateway does anyway.
 const SILENT_DIRECTIVES: [&str; 4] = ["access_log", "log_not_found", "proxy_http_version", "server_tokens"];
 
-/// The directives that ingress-nginx writes into every location from its annotations, so that a snippet cannot change them.
-const OVERRIDDEN_DIRECTIVES: [&str; 4] =
-    ["client_max_body_size", "proxy_connect_timeout", "proxy_read_timeout", "proxy_send_timeout"];
+/// The directives that ingress-nginx writes into every location from its annotations, so that a snippet cannot change them. Each
+/// is listed with its annotation.
+const OVERRIDDEN_DIRECTIVES: [(&str, &str); 4] = [
+    ("client_max_body_size", "proxy-body-size"),
+    ("proxy_connect_timeout", "proxy-connect-timeout"),
+    ("proxy_read_timeout", "proxy-read-timeout"),
+    ("proxy_send_timeout", "proxy-send-timeout"),
+];
 
 /// A response header whose name contains one of these words may restrict what browsers and caches do.
 const RESTRICTING_HEADER_WORDS: [&str; 8] =
@@ -116,7 +121,12 @@ impl Snippets {
 
     /// Returns whether a directive can be left out.
     fn skips(&mut self, name: &str) -> bool {
-        let is_tuning = snippet::is_tuning(name) || OVERRIDDEN_DIRECTIVES.contains(&name);
+        if let Some((_, annotation)) = OVERRIDDEN_DIRECTIVES.iter().find(|(own, _)| *own == name) {
+            self.ignored
+                .push(format!("the directive `{name}`, for which there is the annotation `{annotation}`,"));
+            return true;
+        }
+        let is_tuning = snippet::is_tuning(name);
         self.ignored.extend(
             (is_tuning && !SILENT_DIRECTIVES.contains(&name)).then(|| format!("the directive `{name}`")),
         );

@@ -208,7 +208,7 @@ fn annotations_that_restrict_nothing_are_served_with_a_warning() {
         (
             "server-snippet",
             "client_max_body_size 50m; proxy_set_header X-Request-ID $req_id;",
-            "`client_max_body_size`",
+            "`client_max_body_size`, for which there is the annotation `proxy-body-size`",
         ),
         ("backend-protocol", "AUTO_HTTP", "otherwise HTTP"),
     ] {
