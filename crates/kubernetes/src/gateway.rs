@@ -6,6 +6,8 @@
 mod attachment;
 mod backend_tls;
 mod backends;
+mod blocks;
+mod bypasses;
 mod classes;
 mod copies;
 mod denials;
@@ -86,6 +88,7 @@ pub(crate) fn translate<'a>(
     if copies.is_reached {
         builder.record_excess_copies();
     }
+    feedback.warnings.extend(bypasses::warnings(&routes, &attachments, &gateways));
 
     for port in gateways.iter_mut().flat_map(|gateway| gateway.ports.values_mut()) {
         port.uses_priorities = port.has_expressions && builder.rejections.active.lacks_format_9
@@ -247,7 +250,14 @@ fn translate_for_parent<'a>(
             } else {
                 Tier::HIGHEST
             };
-            http::deny_protected_rules(route, (denied, attachment.parent), port, tier, adjustments);
+            http::deny_unserved_rules(
+                resolver.builder,
+                route,
+                (denied, attachment.parent),
+                port,
+                tier,
+                adjustments,
+            );
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

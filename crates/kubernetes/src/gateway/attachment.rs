@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{
+    blocks::needs_denials,
     copies::{CopyLimits, ListenerIndex, NAMESPACE_ROUTES_MAX, OBJECT_ROUTES_MAX, matches_of},
     denials::DenialCause,
     hostnames::{covers, intersect, specificity},
@@ -14,7 +15,6 @@ use super::{
     listeners::ResolvedListener,
     matches::has_expression,
     references::admits_namespace,
-    rules::is_protected,
 };
 use crate::{
     part::{PartBuilder, Rejections, limits::RouteQuota},
@@ -51,23 +51,16 @@ pub(super) struct DeniedHostname<'a> {
 }
 
 impl<'a> Attachment<'a> {
-    /// Removes the listeners whose index `is_removed` accepts, and returns whether there were any. The protected paths of `route` are denied
+    /// Removes the listeners whose index `is_removed` accepts, and returns whether there were any. The route's protected paths are denied
     /// there, because the routes of other namespaces may forward to its Services.
-    fn detach(
-        &mut self,
-        route: &Object<Route>,
-        gateway: &GatewayInstance<'a>,
-        mut is_removed: impl FnMut(usize) -> bool,
-    ) -> bool {
+    fn detach(&mut self, gateway: &GatewayInstance<'a>, mut is_removed: impl FnMut(usize) -> bool) -> bool {
         let Ok(listeners) = &mut self.listeners else { return false };
         let removed: Vec<_> = listeners.extract_if(.., |index| is_removed(*index)).collect();
-        if !removed.is_empty() && is_protected(route) {
-            self.denied_hostnames.extend(removed.iter().map(|&receiver| DeniedHostname {
-                receiver,
-                hostname: &gateway.listeners[receiver].spec.hostname,
-                cause: DenialCause::Detached,
-            }));
-        }
+        self.denied_hostnames.extend(removed.iter().map(|&receiver| DeniedHostname {
+            receiver,
+            hostname: &gateway.listeners[receiver].spec.hostname,
+            cause: DenialCause::Detached,
+        }));
         !removed.is_empty()
     }
 
@@ -75,6 +68,11 @@ impl<'a> Attachment<'a> {
     pub fn affected_listeners(&self) -> impl Iterator<Item = usize> {
         self.listeners.iter().flatten().copied().chain(self.denied_hostnames.iter().map(|own| own.receiver))
     }
+}
+
+/// Returns the index of the Gateway and that of the listener, for each listener that serves a route.
+pub(super) fn listeners_of(attachments: &[Attachment<'_>]) -> impl Iterator<Item = ListenerIndex> {
+    attachments.iter().flat_map(|own| own.listeners.iter().flatten().map(|index| (own.gateway, *index)))
 }
 
 /// Maps each Gateway and ListenerSet of this controller to the index of the Gateway, and to the indexes of its own listeners.
@@ -116,16 +114,12 @@ impl<'a> ParentIndex<'a> {
             attachments.push(Attachment { parent, gateway, listeners, denied_hostnames: Vec::new() });
         }
         let admission = admit(builder, gateways, quota, copies, route, &selected);
-        let is_protected = is_protected(route);
         for attachment in &mut attachments {
             let gateway = &mut gateways[attachment.gateway];
             let mut unserved = Vec::new();
             if let Err(message) = &admission {
                 let failure = Failure::new("UnsupportedValue", message);
                 unserved = replace(&mut attachment.listeners, Err(failure)).unwrap_or_default();
-            }
-            if !is_protected {
-                continue;
             }
             let is_served =
                 |listener| admission.is_ok() && selected.contains(&(attachment.gateway, listener));
@@ -136,6 +130,9 @@ impl<'a> ParentIndex<'a> {
                 hostname: &gateway.listeners[receiver].spec.hostname,
                 cause: DenialCause::Route,
             }));
+            if denied.is_empty() || !needs_denials(builder, route) {
+                continue;
+            }
             for own in &denied {
                 let port = gateway.listeners[own.receiver].port();
                 gateway.ports.entry(port).and_modify(|port| port.has_expressions = true);
@@ -164,9 +161,7 @@ pub(super) fn detach_excess<'a>(
     copies: &mut CopyLimits<'_>,
     feedback: &mut Feedback,
 ) {
-    let listeners = attachments.iter().map(|of_route| {
-        of_route.iter().flat_map(|own| own.listeners.iter().flatten().map(|index| (own.gateway, *index)))
-    });
+    let listeners = attachments.iter().map(|of_route| listeners_of(of_route));
     let excess = copies.excess_listeners(routes.iter().copied().zip(listeners), gateways);
     if excess.is_empty() {
         return;
@@ -180,7 +175,7 @@ pub(super) fn detach_excess<'a>(
         for attachment in attachments {
             let gateway = attachment.gateway;
             let is_excess = |listener| excess.contains(&(route.namespace(), (gateway, listener)));
-            if attachment.detach(route, &gateways[gateway], is_excess) {
+            if attachment.detach(&gateways[gateway], is_excess) {
                 is_detached = true;
                 if attachment.listeners.as_ref().is_ok_and(Vec::is_empty) {
                     attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
@@ -211,7 +206,7 @@ pub(super) fn detach_postponed<'a>(
                 )
             })
         };
-        attachment.detach(route, gateway, is_postponed) | is_detached
+        attachment.detach(gateway, is_postponed) | is_detached
     })
 }
 

@@ -89,13 +89,7 @@ impl<'a> BackendResolver<'a, '_> {
     }
 
     fn find(&self, reference: &Reference) -> Result<Backend<'a>, Failure> {
-        let service =
-            resolve(self.builder.snapshot, &self.route.id, reference, &[Kind::Service], "InvalidKind")?;
-        let port = PortSelector::Number(reference.port.unwrap_or_default().into());
-        let transport = if self.route.id.kind == Kind::UdpRoute { Transport::Udp } else { Transport::Tcp };
-        self.builder
-            .find_backend_for(transport, &service.name, port)
-            .map_err(|message| Failure::new("BackendNotFound", message))
+        find_backend(self.builder, self.route, reference)
     }
 
     /// Returns `None` if the backend's policy or the Gateway's client certificate is invalid. The status of those
@@ -135,6 +129,19 @@ impl<'a> BackendResolver<'a, '_> {
         }
         service.ok()
     }
+}
+
+pub(super) fn find_backend<'a>(
+    builder: &PartBuilder<'a>,
+    route: &Object<Route>,
+    reference: &Reference,
+) -> Result<Backend<'a>, Failure> {
+    let service = resolve(builder.snapshot, &route.id, reference, &[Kind::Service], "InvalidKind")?;
+    let port = PortSelector::Number(reference.port.unwrap_or_default().into());
+    let transport = if route.id.kind == Kind::UdpRoute { Transport::Udp } else { Transport::Tcp };
+    builder
+        .find_backend_for(transport, &service.name, port)
+        .map_err(|message| Failure::new("BackendNotFound", message))
 }
 
 /// Returns the backends of a rule that receive traffic, with their weights.

@@ -8,23 +8,23 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use gogate_config::{
     path_regex,
-    spec::{ExclusionSpec, MatchSpec, RouteSpec},
+    spec::{ExclusionSpec, RouteSpec},
 };
 
 use super::{
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
     hostnames::covering_names,
-    matches::beginning_of,
+    matches::{beginning_of, overlap, specificity_of},
     precedence::PathRank,
     references::resolve,
-    rules::{blocks_requests, is_protected_rule},
+    rules::has_policies,
 };
 use crate::{
     part::{PartBuilder, RouteOutcome, Tier, names::derived_name, namespaces_of, values::fixed_response},
     resources::{
         Kind, ObjectId, QualifiedName, Snapshot,
         object::{Object, Owner},
-        routes::Route,
+        routes::{Route, Rule},
     },
     status::{Feedback, Warning},
 };
@@ -43,8 +43,20 @@ pub(super) struct Denial {
     /// Whether every request whose path has one of the `beginnings` is denied.
     is_unconditional: bool,
     pub cause: DenialCause,
+    pub guarded: Guarded,
     /// The Gateway or ListenerSet whose routes keep their requests.
     pub spared_parent: Option<ObjectId>,
+}
+
+/// The Services whose owners rely on a denied rule, even if they are in another namespace.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Guarded {
+    /// The backends of the route's rules that have policies.
+    RulesWithPolicies,
+    /// The backends of all rules of the route, because a blocking rule has none of its own.
+    AllRules,
+    /// All Services of the host, because the route only blocks requests.
+    Host,
 }
 
 /// The reason why a protected rule is not served.
@@ -84,13 +96,20 @@ fn host_of(route: &RouteSpec) -> &str {
 impl Denial {
     pub fn new(response: RouteSpec, rank: PathRank) -> Self {
         let conditions = response.r#match.clone().unwrap_or_default();
-        let texts =
-            conditions.path_regex.as_deref().and_then(|regex| path_regex::texts(regex.strip_suffix(".*")?));
-        let MatchSpec { methods, headers, query, .. } = &conditions;
-        let is_unconditional =
-            texts.is_some() && methods.is_empty() && headers.is_empty() && query.is_empty();
-        let beginnings = texts.unwrap_or_else(|| vec![beginning_of(&conditions)]);
-        Self { response, rank, beginnings, is_unconditional, cause: DenialCause::Route, spared_parent: None }
+        let regex = conditions.path_regex.as_deref();
+        let texts = regex
+            .filter(|regex| path_regex::is_grouped(regex))
+            .and_then(|regex| path_regex::texts(regex.strip_suffix(".*")?));
+        Self {
+            is_unconditional: texts.is_some() && specificity_of(&conditions) == [0; 3],
+            beginnings: (texts.or_else(|| regex.map(path_regex::beginnings)))
+                .unwrap_or_else(|| vec![beginning_of(&conditions)]),
+            response,
+            rank,
+            cause: DenialCause::Route,
+            guarded: Guarded::RulesWithPolicies,
+            spared_parent: None,
+        }
     }
 
     /// Returns whether a route for the same or a wider host may receive some of the denied requests. `beginning` is that of the route.
@@ -104,7 +123,7 @@ impl Denial {
         });
         let [tier, denied_tier] = [route, &self.response].map(|own| own.r#match.as_ref().map(Tier::of));
         !(precedes_rule && tier >= denied_tier && host_of(route) == host_of(&self.response))
-            && self.beginnings.iter().any(|own| own.starts_with(beginning) || beginning.starts_with(own))
+            && self.beginnings.iter().any(|own| overlap(own, beginning))
     }
 
     fn covers(&self, route: &RouteSpec, beginning: &str) -> bool {
@@ -169,7 +188,8 @@ pub(super) fn apply(
             let mut affected = BTreeSet::from([(namespace, None)]);
             // The owners of the Services rely on this protection. A mistake in the route itself must not close their routes, however.
             if !matches!(cause, DenialCause::Route | DenialCause::UnusableListener) {
-                let services = protected_services(builder.snapshot, owner);
+                let services = guarded_services(builder.snapshot, owner, denial.guarded);
+                affected.extend((denial.guarded == Guarded::Host).then_some((None, None)));
                 affected.extend(services.map(|(namespace, selector)| (Some(namespace), selector)));
             }
             for (namespace, selector) in affected {
@@ -224,15 +244,14 @@ fn has_parent(snapshot: &Snapshot, route: &ObjectId, parent: &ObjectId) -> bool 
     references.any(|own| own.target(Kind::Gateway, &route.name.namespace).as_ref() == Some(parent))
 }
 
-/// Returns the namespace and the selector of each Service that the protected rules of `route` guard.
-fn protected_services<'a>(
+/// Returns the namespace and the selector of each Service of `route` that is `guarded`.
+fn guarded_services<'a>(
     snapshot: &'a Snapshot,
     route: &'a Object<Route>,
+    guarded: Guarded,
 ) -> impl Iterator<Item = (&'a str, Option<&'a Selector>)> {
-    // A rule without backends guards those of the other rules.
-    let has_block = route.spec.rules.iter().any(|rule| blocks_requests(route, rule));
-    let guarded = route.spec.rules.iter().filter(move |rule| has_block || is_protected_rule(route, rule));
-    guarded.flat_map(|rule| &rule.backend_refs).filter_map(|backend| {
+    let is_guarded = move |rule: &&Rule| guarded != Guarded::RulesWithPolicies || has_policies(route, rule);
+    route.spec.rules.iter().filter(is_guarded).flat_map(|rule| &rule.backend_refs).filter_map(|backend| {
         let id = resolve(snapshot, &route.id, &backend.reference, &[Kind::Service], "InvalidKind").ok()?;
         let service = snapshot.services.get(&id.name)?;
         Some((service.namespace(), service.spec.selector.as_ref()))
@@ -247,8 +266,8 @@ fn may_share_pods(snapshot: &Snapshot, service: &QualifiedName, selector: &Selec
 
 fn excess_warning(object: ObjectId) -> Warning {
     let message = format!(
-        "a rule responds with 500, because it would receive the requests of more than {EXCLUSIONS_MAX} rules with policies that are not \
-         served; correct the routes that have those rules"
+        "a rule responds with 500, because it would receive the requests of more than {EXCLUSIONS_MAX} rules that restrict or block \
+         requests and are not served; correct the routes that have those rules"
     );
     Warning { object, reason: "Denied", message }
 }

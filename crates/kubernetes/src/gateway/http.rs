@@ -5,7 +5,8 @@ use gogate_config::spec::{MatchSpec, RouteSpec};
 use super::{
     attachment::DeniedHostname,
     backends::BackendResolver,
-    denials::{Denial, DenialCause},
+    blocks::{blocking_matches, merge_matches},
+    denials::{Denial, DenialCause, Guarded},
     exclusions::EXCLUSIONS_MAX,
     listeners::ResolvedListener,
     matches::{covering_match, is_catch_all, matches_of_rule, translate_match, widen},
@@ -13,16 +14,21 @@ use super::{
     overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
-    rules::{is_protected_rule, translate_rule},
+    rules::{has_policies, is_block, is_protected_rule, translate_rule},
     shared_hosts::SharedHosts,
 };
 use crate::{
     part::{
-        Tier,
+        PartBuilder, Tier,
         names::{derived_name, entry_name},
         values::fixed_response,
     },
-    resources::{Kind, gateway_api::Reference, object::Object, routes::Route},
+    resources::{
+        Kind,
+        gateway_api::Reference,
+        object::Object,
+        routes::{Match, Route},
+    },
 };
 
 /// The effects of one object on the other routes of its namespace, which apply once all routes are known.
@@ -53,7 +59,7 @@ pub(super) fn add_routes<'a>(
             resolver.report.reject_rule(rule_index, problem);
             fixed_response(500)
         });
-        if is_protected_rule(route, rule) {
+        if is_protected_rule(route, rule) || is_block(rule) && !rule.matches.iter().all(is_catch_all) {
             mark_optional_kinds(resolver, listener);
         }
         let label =
@@ -86,34 +92,39 @@ pub(super) fn add_routes<'a>(
     }
 }
 
-/// Denies the paths of the protected rules of a route that cannot be served through the `denied` listener of its `parent`.
-pub(super) fn deny_protected_rules<'a>(
+/// Denies the requests that a route restricts or blocks, while it cannot be served through the `denied` listener of its `parent`.
+pub(super) fn deny_unserved_rules<'a>(
+    builder: &PartBuilder<'_>,
     route: &'a Object<Route>,
     (denied, parent): (&DeniedHostname<'a>, &Reference),
     port: &Port<'a>,
     tier: Tier,
     adjustments: &mut Adjustments,
 ) {
-    let protected = route.spec.rules.iter().filter(|rule| is_protected_rule(route, rule));
     // The routes that name a host precede a catch-all without host names on a working listener too.
-    let protected = protected
-        .filter(|rule| denied.cause != DenialCause::WiderHost || !rule.matches.iter().all(is_catch_all));
-    let Some(conditions) = covering_match(protected) else { return };
+    let counts = |source: &&Match| denied.cause != DenialCause::WiderHost || !is_catch_all(source);
+    let with_policies = route.spec.rules.iter().filter(|rule| has_policies(route, rule));
+    let restricted = covering_match(with_policies.flat_map(matches_of_rule).filter(counts));
+    let blocked = merge_matches(blocking_matches(builder, route).filter(counts));
+    let blocked_scope = if route.spec.rules.iter().all(is_block) { Guarded::Host } else { Guarded::AllRules };
+    let matches: Vec<_> = (restricted.into_iter().map(|own| (own, Guarded::RulesWithPolicies)))
+        .chain(blocked.into_iter().map(|own| (own, blocked_scope)))
+        .collect();
     let label = format!("{}/unserved", route.id.name);
-    for host in port.route_hosts(denied.hostname, &route.spec.hostnames) {
-        let mut name = entry_name(&label, &(&route.id, &port.listener_name, host));
-        let mut spared_parent = None;
-        if denied.cause == DenialCause::WiderHostBehindNamedRoutes {
-            // The route is served under each host that it names below the absent listener's host name.
-            if route.spec.hostnames.iter().any(|own| own == host) {
-                continue;
-            }
-            (name, spared_parent) =
-                (derived_name(&name, "behind"), parent.target(Kind::Gateway, route.namespace()));
+    let is_behind_named_routes = denied.cause == DenialCause::WiderHostBehindNamedRoutes;
+    let mut hosts = port.route_hosts(denied.hostname, &route.spec.hostnames);
+    // The route is served under each host that it names below the absent listener's host name.
+    hosts.retain(|host| !is_behind_named_routes || route.spec.hostnames.iter().all(|own| own != host));
+    for (index, (conditions, guarded)) in matches.into_iter().enumerate() {
+        for host in &hosts {
+            let name =
+                entry_name(&label, &(&route.id, &port.listener_name, host, is_behind_named_routes, index));
+            let mut denial = denial(port, host, name, conditions.clone(), (tier, PathRank::Exact));
+            (denial.cause, denial.guarded) = (denied.cause, guarded);
+            denial.spared_parent =
+                parent.target(Kind::Gateway, route.namespace()).filter(|_| is_behind_named_routes);
+            adjustments.denials.push(denial);
         }
-        let mut denial = denial(port, host, name, conditions.clone(), (tier, PathRank::Exact));
-        (denial.cause, denial.spared_parent) = (denied.cause, spared_parent);
-        adjustments.denials.push(denial);
     }
 }
 

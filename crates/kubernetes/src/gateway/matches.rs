@@ -41,14 +41,15 @@ pub(super) fn beginning_of(MatchSpec { path, path_prefix, path_regex, .. }: &Mat
     literal.unwrap_or_else(|| literal_start(path_regex.as_deref().unwrap_or_default()))
 }
 
-/// Returns one small match that accepts at least the requests of all `rules`, or `None` if there is no rule.
-pub(super) fn covering_match<'a>(rules: impl Iterator<Item = &'a Rule>) -> Option<MatchSpec> {
+/// Returns whether a path can have both beginnings.
+pub(super) fn overlap(one: &str, other: &str) -> bool {
+    one.starts_with(other) || other.starts_with(one)
+}
+
+/// Returns one small match that accepts at least the requests of all `sources`, or `None` if there are none.
+pub(super) fn covering_match<'a>(sources: impl Iterator<Item = &'a Match>) -> Option<MatchSpec> {
     const SEGMENTS_MAX: usize = 16;
-    let mut segments = BTreeSet::new();
-    for rule in rules {
-        segments
-            .extend(rule.matches.iter().map(first_segment).chain(rule.matches.is_empty().then_some(None)));
-    }
+    let segments: BTreeSet<_> = sources.map(first_segment).collect();
     let known = segments.iter().cloned().collect::<Option<Vec<_>>>().filter(|all| all.len() <= SEGMENTS_MAX);
     let regex = known.map_or_else(|| "/.*".to_owned(), |all| format!("/(?:{}).*", all.join("|")));
     (!segments.is_empty()).then(|| path_regex(regex))
@@ -78,7 +79,8 @@ pub(super) fn widen(mut conditions: MatchSpec) -> MatchSpec {
     let any_value = |(name, _)| (name, "*".to_owned());
     conditions.headers.extend(conditions.headers_regex.drain(..).map(any_value));
     conditions.query.extend(conditions.query_regex.drain(..).map(any_value));
-    if let Some(regex) = conditions.path_regex.as_mut().filter(|regex| path_regex::check(regex).is_err()) {
+    let is_invalid = |regex: &str| path_regex::check(regex).is_err() || path_regex::matches_no_path(regex);
+    if let Some(regex) = conditions.path_regex.as_mut().filter(|regex| is_invalid(regex)) {
         *regex = format!("{}.*", literal_start(regex.trim_start_matches('^')));
     }
     conditions

@@ -17,7 +17,7 @@ use gogate_config::spec::{ExclusionSpec, MatchSpec};
 use super::{
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
     hostnames::{covers, specificity},
-    matches::{beginning_of, is_catch_all, matches_of_rule, specificity_of},
+    matches::{beginning_of, is_catch_all, matches_of_rule, overlap, specificity_of},
     precedence::PathRank,
     rules::{is_protected, is_protected_rule},
     shared_hosts::valid_matches,
@@ -83,11 +83,6 @@ fn has_catch_all(routes: &[&Object<Route>]) -> bool {
 
 fn has_selective_match(route: &Object<Route>) -> bool {
     !route.spec.rules.iter().flat_map(matches_of_rule).all(is_catch_all)
-}
-
-/// Returns whether a path can have both beginnings.
-fn overlap(one: &str, other: &str) -> bool {
-    one.starts_with(other) || other.starts_with(one)
 }
 
 fn has_same_path(one: &MatchSpec, other: &MatchSpec) -> bool {

@@ -188,25 +188,32 @@ fn resolve_extension(
     })
 }
 
-/// Returns whether a rule restricts or blocks its requests, which must then never reach another rule.
-pub(super) fn is_protected_rule(route: &Object<Route>, rule: &Rule) -> bool {
+pub(super) fn is_redirect(rule: &Rule) -> bool {
+    rule.filters.iter().any(|filter| filter.r#type == "RequestRedirect")
+}
+
+/// Returns whether a rule has gogate's policies or an authorization service.
+pub(super) fn has_policies(route: &Object<Route>, rule: &Rule) -> bool {
     let mut filters =
         rule.filters.iter().chain(rule.backend_refs.iter().flat_map(|backend| &backend.filters));
     gogate_annotations(route).any(|name| name != FORWARD_AUTH_ANNOTATION)
         || filters.any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
-        || blocks_requests(route, rule)
 }
 
-/// A rule without backends is the Gateway API's way to block requests. It counts only if it blocks whole paths with a known beginning, because
-/// its denial would otherwise close the whole host. A catch-all counts beside other rules, but not as the default of a route without rules.
-pub(super) fn blocks_requests(route: &Object<Route>, rule: &Rule) -> bool {
+/// Returns whether a rule has no other purpose than to block its requests.
+pub(super) fn is_block(rule: &Rule) -> bool {
+    !is_redirect(rule) && weighted_backends(rule).next().is_none()
+}
+
+/// Returns whether a served rule restricts or blocks its requests, which must then never reach another rule. A block counts only for whole
+/// paths with a known beginning, because the denial for an invalid match would otherwise close the whole host. A catch-all counts beside
+/// other rules, but not as the default of a route without rules.
+pub(super) fn is_protected_rule(route: &Object<Route>, rule: &Rule) -> bool {
     let blocks_path = |own: &Match| {
         let is_unconditional = own.method.is_none() && own.headers.is_empty() && own.query_params.is_empty();
         is_unconditional && first_segment(own).is_some() || is_catch_all(own) && route.spec.rules.len() > 1
     };
-    rule.backend_refs.is_empty()
-        && rule.filters.iter().all(|filter| filter.r#type != "RequestRedirect")
-        && matches_of_rule(rule).iter().all(blocks_path)
+    has_policies(route, rule) || is_block(rule) && matches_of_rule(rule).iter().all(blocks_path)
 }
 
 pub(super) fn is_protected(route: &Object<Route>) -> bool {

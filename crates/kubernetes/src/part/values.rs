@@ -94,6 +94,18 @@ fn resembles_pattern(path: &str) -> bool {
     path.contains([':', '*', '(', '[', '$']) || path.contains("%7B")
 }
 
+/// Returns whether the gateway accepts these conditions. They must be checked before they are added to the routes of other objects.
+pub(crate) fn is_valid_match(conditions: &MatchSpec) -> bool {
+    let route = RouteSpec { r#match: Some(conditions.clone()), ..fixed_response(500) };
+    let listener = ListenerSpec { address: Some("0.0.0.0:80".into()), ..ListenerSpec::default() };
+    let document = DocumentSpec {
+        listeners: Map::from([("listener".to_owned(), listener)]),
+        routes: vec![RouteSpec { name: Some("route".into()), ..route }],
+        ..DocumentSpec::default()
+    };
+    document.validate().is_ok()
+}
+
 /// Checks a host before it becomes a server name of a listener. Listeners are shared by many objects, so an
 /// invalid name must be found before the gateway refuses the whole listener.
 pub(crate) fn check_server_name(host: &str) -> Result<(), String> {

@@ -30,7 +30,7 @@ fn set_listeners(cluster: &mut Cluster, listeners: &[Value]) {
 }
 
 /// Returns a cluster whose Gateway has a listener for `*.shop.test`.
-fn cluster() -> Cluster {
+pub fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.tls_secret("shop/tls");
     cluster.add(Kind::Service, "blog/old", "spec: { ports: [{ port: 80 }] }");
@@ -38,24 +38,24 @@ fn cluster() -> Cluster {
     cluster
 }
 
-fn rule(r#type: &str, path: &str) -> Value {
+pub fn rule(r#type: &str, path: &str) -> Value {
     json!({ "matches": [{ "path": { "type": r#type, "value": path } }], "backendRefs": [{ "name": "old", "port": 80 }] })
 }
 
-fn protected_rule(prefix: &str) -> Value {
+pub fn protected_rule(prefix: &str) -> Value {
     let mut rule = rule("PathPrefix", prefix);
     rule["filters"] = json!([{ "type": "ExtensionRef", "extensionRef": { "group": "gogate.dev", "kind": "Policy", "name": "login" } }]);
     rule
 }
 
-fn add_route(cluster: &mut Cluster, name: &str, parent_kind: &str, hostnames: &[&str], rules: &[Value]) {
+pub fn add_route(cluster: &mut Cluster, name: &str, parent_kind: &str, hostnames: &[&str], rules: &[Value]) {
     let parent = json!({ "kind": parent_kind, "name": "edge", "namespace": "shop" });
     let spec = json!({ "parentRefs": [parent], "hostnames": hostnames, "rules": rules });
     cluster.add(Kind::HttpRoute, name, &json!({ "spec": spec }).to_string());
 }
 
 /// Returns the fixed status for each URL, or else the namespace and name of the route that forwards it.
-fn targets<const N: usize>(cluster: &Cluster, urls: [&str; N]) -> [String; N] {
+pub fn targets<const N: usize>(cluster: &Cluster, urls: [&str; N]) -> [String; N] {
     let document = cluster.document();
     urls.map(|url| {
         let (host, path) = url.split_at(url.find('/').unwrap());
@@ -571,7 +571,7 @@ fn a_rule_that_cannot_exclude_all_denied_paths_is_closed_with_an_event() {
 }
 
 /// Adds the ListenerSet `shop/edge` for `app.shop.test`, whose Secret does not exist.
-fn add_broken_set(cluster: &mut Cluster) {
+pub fn add_broken_set(cluster: &mut Cluster) {
     let mut own = listener("app", "app.shop.test");
     own["tls"]["certificateRefs"][0]["name"] = json!("typo");
     let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
@@ -601,23 +601,6 @@ fn an_unserved_protection_closes_only_the_routes_of_another_team_that_reach_the_
 }
 
 #[test]
-fn a_blocked_path_stays_closed_while_its_listener_set_does_not_work() {
-    let with_policy = json!([{ "name": "old", "port": 80, "filters": protected_rule("/")["filters"] }]);
-    for backends in [json!([]), with_policy] {
-        let (mut cluster, mut blocked) = (cluster(), rule("PathPrefix", "/actuator"));
-        blocked["backendRefs"] = backends;
-        add_broken_set(&mut cluster);
-        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
-        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/"), blocked.clone()]);
-        assert_eq!(
-            targets(&cluster, ["app.shop.test/actuator", "app.shop.test/"]),
-            ["500", "shop/open"],
-            "{blocked}"
-        );
-    }
-}
-
-#[test]
 fn a_protected_rule_does_not_change_the_order_of_the_other_rules_of_its_route() {
     let mut cluster = cluster();
     set_listeners(&mut cluster, &[listener("app", "app.shop.test")]);
@@ -631,45 +614,19 @@ fn a_protected_rule_does_not_change_the_order_of_the_other_rules_of_its_route() 
 }
 
 #[test]
-fn a_block_closes_a_served_host_only_if_it_blocks_the_whole_host() {
-    let block = |r#match: Value| json!({ "matches": [r#match] });
-    let regex = |regex: &str| block(json!({ "path": { "type": "RegularExpression", "value": regex } }));
-    for (blocked, expected) in [
-        (regex(r".*\.php"), "shop/open"),
-        (regex(r".*/\.(?!well-known).*"), "shop/open"),
-        (block(json!({ "method": "TRACE" })), "shop/open"),
-        (block(json!({ "path": { "value": "/" } })), "500"),
+fn a_protected_path_without_host_names_reports_an_open_route_that_serves_it_instead() {
+    for (host, path, service, events) in [
+        ("app.shop.test", "/", "old", 1),
+        ("app.shop.test", "/", "new", 0),
+        ("app.shop.test", "/cart", "old", 0),
+        ("*.shop.test", "/", "old", 0),
     ] {
-        let mut cluster = cluster();
-        add_broken_set(&mut cluster);
-        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
-        add_route(
-            &mut cluster,
-            "shop/app",
-            "ListenerSet",
-            &[],
-            &[rule("PathPrefix", "/public"), blocked.clone()],
-        );
-        assert_eq!(targets(&cluster, ["app.shop.test/products"]), [expected], "{blocked}");
+        let (mut cluster, mut open) = (cluster(), rule("PathPrefix", path));
+        open["backendRefs"][0]["name"] = json!(service);
+        add_route(&mut cluster, "shop/admin", "Gateway", &[], &[protected_rule("/admin")]);
+        add_route(&mut cluster, "shop/open", "Gateway", &[host], &[open]);
+        let warnings = cluster.translate().feedback.warnings;
+        let is_bypassed = |own: &&Warning| own.object.name.name == "admin" && own.message.contains(host);
+        assert_eq!(warnings.iter().filter(is_bypassed).count(), events, "{host}{path} to {service}");
     }
-}
-
-#[test]
-fn an_invalid_expression_without_backends_does_not_close_its_host() {
-    let (mut cluster, mut blocked) = (cluster(), rule("RegularExpression", r".*/\.(?!well-known).*"));
-    blocked["backendRefs"] = json!([]);
-    add_route(&mut cluster, "shop/web", "Gateway", &["app.shop.test"], &[rule("PathPrefix", "/"), blocked]);
-    assert_eq!(targets(&cluster, ["app.shop.test/products"]), ["shop/web"]);
-}
-
-#[test]
-fn an_unserved_block_guards_the_service_of_another_team_to_which_its_route_forwards() {
-    let (mut cluster, mut open, mut blocked) =
-        (cluster(), rule("PathPrefix", "/"), rule("PathPrefix", "/admin"));
-    (open["backendRefs"][0]["namespace"], blocked["backendRefs"]) = (json!("blog"), json!([]));
-    cluster.grant("blog", "HTTPRoute", "Service");
-    add_broken_set(&mut cluster);
-    add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[open, blocked]);
-    add_route(&mut cluster, "blog/web", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
-    assert_eq!(targets(&cluster, ["app.shop.test/admin", "app.shop.test/"]), ["500", "blog/web"]);
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test helper should panic on failure")]
 
+mod blocked_paths;
 mod ca_bundles;
 mod capacity;
 mod certificates;
