@@ -38,7 +38,7 @@ mod tiers;
 mod units;
 mod unused_entries;
 
-pub(crate) use active::{ActiveDocument, CaUser};
+pub(crate) use active::{ActiveDocument, CaUser, SecretRole};
 pub(crate) use additions::{FULL_CAPACITY, FULL_MEMORY};
 pub(crate) use backends::{Backend, PortSelector};
 pub(crate) use builder::PartBuilder;

@@ -25,7 +25,7 @@ use super::{
     watches::RETRY_DELAY,
 };
 use crate::{
-    part::{Part, Rejections, names::label_prefix_of},
+    part::{Part, Rejections, SecretRole, names::label_prefix_of},
     resources::object::Owner,
 };
 
@@ -38,7 +38,7 @@ const CONCURRENT_WRITES: usize = 16;
 /// each addition makes the nodes compile the whole document.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The space that only renewals may use.
+/// The space that additional secrets may not use. Secrets that return may use half of it, and only renewals the rest.
 const RENEWAL_RESERVE_BYTES: usize = 256 << 10;
 
 /// The pause before a secret for which the nodes have lacked the memory is submitted again.
@@ -98,17 +98,20 @@ impl<'a> SecretSync<'a> {
     pub async fn store(&mut self, part: &Part, rejections: &mut Rejections) -> Result<bool, Error> {
         self.unused.clear();
         self.backlog.retain(|secret| part.secret_owners.contains_key(&secret.name));
-        let additional = rejections
-            .active
-            .additional_secrets(part, part.secrets.keys().filter(|name| !self.stored.contains(*name)));
+        let roles =
+            rejections.active.roles_of(part, part.secrets.keys().filter(|name| !self.stored.contains(*name)));
         // Releases before 0.6.0 cannot keep space free.
-        let is_additional = |name| !rejections.active.lacks_format_9 && additional.contains(name);
+        let keep_free = |name| match roles.get(name).filter(|_| !rejections.active.lacks_format_9)? {
+            SecretRole::Renewal => None,
+            SecretRole::Return => Some(RENEWAL_RESERVE_BYTES / 2),
+            SecretRole::Addition => Some(RENEWAL_RESERVE_BYTES),
+        };
         let mut missing: Vec<_> = (part.secrets.iter().filter(|(name, _)| !self.stored.contains(*name)))
             .map(|(name, value)| NewSecret {
                 name: name.clone(),
                 value: value.clone(),
                 owner: part.secret_owners.get(name).cloned().flatten(),
-                keep_free: is_additional(name).then_some(RENEWAL_RESERVE_BYTES),
+                keep_free: keep_free(name),
             })
             .collect();
         missing.sort_by(|one, other| one.owner.cmp(&other.owner));
@@ -135,8 +138,7 @@ impl<'a> SecretSync<'a> {
 
     /// Schedules the deletion of the secrets that `part`, which is now active, does not use.
     pub fn retain(&mut self, part: &Part) {
-        let is_used = |name: &String| part.secret_owners.contains_key(name) || part.key_pairs.contains(name);
-        self.unused = self.stored.iter().filter(|name| !is_used(name)).cloned().collect();
+        self.unused = self.stored.iter().filter(|name| !part.uses_secret(name)).cloned().collect();
     }
 
     /// Deletes the unused secrets and stores the deferred ones. Returns when the objects must be translated again. The future may be

@@ -34,6 +34,16 @@ impl CaUser {
     }
 }
 
+/// The effect of a new secret on the space in the store.
+#[derive(Clone, Copy)]
+pub(crate) enum SecretRole {
+    /// Its predecessor is deleted once the secret is in use.
+    Renewal,
+    /// It follows a secret that is already deleted, and whose space others may have taken.
+    Return,
+    Addition,
+}
+
 /// The default describes a gateway of the newest release that has no document.
 #[derive(Default)]
 pub(crate) struct ActiveDocument {
@@ -49,6 +59,8 @@ pub(crate) struct ActiveDocument {
     pub secret_bytes: HashMap<String, usize>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
+    /// The namespace of each of the latest secrets that the part has lost, until that namespace gains another one.
+    pub vacancies: VecDeque<String>,
     /// The stored CA certificates of each listener, server name and service, by its [`CaUser`].
     pub cas: HashMap<CaUser, String>,
     /// The latest entries that have lost their CA certificates, oldest first. The gateway cannot report them.
@@ -72,6 +84,7 @@ impl ActiveDocument {
     /// Takes over the secrets of a part that has become active.
     pub fn record(&mut self, part: &Part) {
         self.served_entries = None;
+        self.record_vacancies(part);
         let removed: Vec<_> = self.key_pairs_missing_from(part).cloned().collect();
         self.removed_key_pairs.extend(removed);
         self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_SECRETS_MAX));
@@ -109,33 +122,52 @@ impl ActiveDocument {
             .collect();
     }
 
-    /// Returns those of the `new` secrets of `part` that take the place of no other secret. A namespace may add one secret for each that it
-    /// stops using, because tools such as Kustomize give every version of a Secret a new name.
-    pub fn additional_secrets<'a>(
+    fn record_vacancies(&mut self, part: &Part) {
+        let lost = self.key_pairs.union(&self.other_secrets).filter(|name| !part.uses_secret(name));
+        self.vacancies.extend(lost.map(|name| namespace_of_entry(name).to_owned()));
+        let is_new = |name: &&String| !self.key_pairs.contains(*name) && !self.other_secrets.contains(*name);
+        for gained in part.secret_owners.keys().filter(is_new) {
+            take_one(&mut self.vacancies, namespace_of_entry(gained));
+        }
+        self.vacancies.drain(..self.vacancies.len().saturating_sub(REMOVED_SECRETS_MAX));
+    }
+
+    /// Returns the role of each of the `new` secrets of `part`. A namespace may add one secret for each that it stops using, because tools
+    /// such as Kustomize give every version of a Secret a new name.
+    pub fn roles_of<'a>(
         &self,
         part: &Part,
         new: impl Iterator<Item = &'a String>,
-    ) -> HashSet<&'a String> {
-        let mut additional = Vec::from_iter(
-            new.filter(|name| !self.uses_version_of(name) && self.removed_version_of(name).is_none()),
-        );
-        if !additional.is_empty() {
-            let used: BTreeSet<_> = part.secret_owners.keys().cloned().collect();
-            for lost in self.key_pairs.union(&self.other_secrets).filter(|name| !has_version_of(&used, name))
-            {
-                let is_successor = |name: &&String| namespace_of_entry(name) == namespace_of_entry(lost);
-                if let Some(index) = additional.iter().position(is_successor) {
-                    additional.remove(index);
-                }
-            }
+    ) -> HashMap<&'a String, SecretRole> {
+        let new = Vec::from_iter(new);
+        if new.is_empty() {
+            return HashMap::new();
         }
-        HashSet::from_iter(additional)
+        let used: BTreeSet<_> = part.secret_owners.keys().cloned().collect();
+        let leaving = self.key_pairs.union(&self.other_secrets).filter(|name| !has_version_of(&used, name));
+        let mut leaving = leaving.map(|name| namespace_of_entry(name).to_owned()).collect();
+        let mut vacancies = self.vacancies.clone();
+        let mut role_of = |name: &str| {
+            let (namespace, replaced_ca) = (namespace_of_entry(name), self.replaced_cas.get(name));
+            if [&self.key_pairs, &self.other_secrets].into_iter().any(|names| has_version_of(names, name))
+                || replaced_ca.is_some_and(|old| self.other_secrets.contains(old))
+                || take_one(&mut leaving, namespace)
+            {
+                SecretRole::Renewal
+            } else if take_one(&mut vacancies, namespace) || replaced_ca.is_some() {
+                SecretRole::Return
+            } else {
+                SecretRole::Addition
+            }
+        };
+        new.into_iter().map(|name| (name, role_of(name))).collect()
     }
 
     /// Takes over what only the controller remembers from an `earlier` reading of the document.
     pub fn inherit(&mut self, earlier: Self) {
         self.removed_key_pairs = earlier.removed_key_pairs;
         self.removed_cas = earlier.removed_cas;
+        self.vacancies = earlier.vacancies;
         self.secret_bytes = earlier.secret_bytes;
         self.recent_entries = earlier.recent_entries;
     }
@@ -219,6 +251,11 @@ fn cas(part: &Part) -> impl Iterator<Item = (CaUser, &String)> {
         stored_name(service.tls.as_ref()?.ca_file.as_ref()?).map(|ca| (CaUser::of_service(name), ca))
     });
     of_listeners.chain(of_services)
+}
+
+/// Removes one occurrence of `namespace`, and returns whether there was one.
+fn take_one(namespaces: &mut VecDeque<String>, namespace: &str) -> bool {
+    namespaces.iter().position(|own| own == namespace).and_then(|index| namespaces.remove(index)).is_some()
 }
 
 fn stored_name(credential: &Credential) -> Option<&String> {

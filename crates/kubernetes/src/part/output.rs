@@ -42,6 +42,11 @@ pub struct Part {
 }
 
 impl Part {
+    /// Returns whether the part uses the stored secret `name`.
+    pub(crate) fn uses_secret(&self, name: &str) -> bool {
+        self.secret_owners.contains_key(name) || self.key_pairs.contains(name)
+    }
+
     /// Returns a copy of the document that has the routes.
     pub(crate) fn complete_document(&self) -> DocumentSpec {
         DocumentSpec { routes: self.copy_routes(), ..self.document.clone() }

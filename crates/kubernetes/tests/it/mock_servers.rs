@@ -44,7 +44,7 @@ pub struct MockState {
     pub secrets: BTreeSet<String>,
     /// The number of secrets at which the store refuses more, and the status and type of that refusal.
     pub secret_limit: Option<(usize, u16, &'static str)>,
-    /// The number of further secrets that fit if their writes keep no space free.
+    /// The number of further secrets that fit into the last 256 KiB, if their writes do not keep that space free.
     pub reserved_secrets: usize,
     /// The number of routes in one write beyond which the gateway lacks memory. With this limit, patches are accepted too.
     pub routes_per_write_max: Option<usize>,
@@ -297,7 +297,8 @@ impl MockState {
 
     fn respond_as_gateway(&mut self, method: &str, path: &str, query: &str, body: Value) -> (u16, Value) {
         if let Some(name) = path.strip_prefix("/v1/secrets/") {
-            let reserved = if query.contains("keep_free") { 0 } else { self.reserved_secrets };
+            let kept = query.strip_prefix("keep_free=").map_or(0, |bytes| bytes.parse().unwrap());
+            let reserved = self.reserved_secrets - self.reserved_secrets * kept / (256 << 10);
             match self.secret_limit {
                 _ if method == "DELETE" => _ = self.secrets.remove(name),
                 Some((limit, status, kind)) if self.secrets.len() >= limit + reserved => {

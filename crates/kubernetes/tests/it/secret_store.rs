@@ -393,3 +393,35 @@ fn a_secret_can_get_a_new_name_while_the_store_is_full() {
     servers
         .update(|state| assert!(state.parts[1].to_string().contains("shop.renamed."), "{}", state.parts[1]));
 }
+
+#[test]
+fn secrets_that_follow_deleted_ones_leave_half_of_the_reserve_to_renewals() {
+    let servers = servers_with_sites(3);
+    let is_served = |state: &MockState, site| certificate_of(state.parts.last().unwrap(), site).is_string();
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty() && (0..3).all(|site| is_served(state, site)));
+    let mut removed = servers.update(|state| {
+        state.watch_generation += 1;
+        state.objects.get_mut("secrets").unwrap().split_off(1)
+    });
+    servers.wait_until(|state| state.secrets.len() == 1);
+    servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((1, 409, "secret-store-full")), 2);
+        for (site, secret) in (1..).zip(&mut removed) {
+            let name = json!(format!("renamed-{site}"));
+            secret["metadata"]["name"] = name.clone();
+            state.objects.get_mut("ingresses").unwrap()[site]["spec"]["tls"][0]["secretName"] = name;
+        }
+        state.objects.get_mut("secrets").unwrap().extend(removed);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| is_served(state, 1) || is_served(state, 2));
+    let before = servers.update(|state| {
+        assert_eq!(state.secrets.len(), 2);
+        state.objects.get_mut("secrets").unwrap()[0]["stringData"] = key_pair();
+        state.watch_generation += 1;
+        certificate_of(state.parts.last().unwrap(), 0).clone()
+    });
+    servers
+        .wait_until(|state| is_served(state, 0) && *certificate_of(state.parts.last().unwrap(), 0) != before);
+}
