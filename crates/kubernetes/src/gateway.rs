@@ -111,12 +111,12 @@ pub(crate) fn translate<'a>(
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
     let mut adjustments = Vec::new();
     feedback.statuses.reserve(routes.len() + gateways.len());
-    for (route, attachments) in routes.into_iter().zip(attachments) {
+    for (route, attachments) in routes.iter().copied().zip(&attachments) {
         let inputs = (
             route.revision,
             shared_inputs.get(&route.revision).filter(|_| matches::has_expression(&route.spec)),
             named_inputs.get(&route.revision),
-            RouteInputs { attachments: &attachments, gateways: &gateway_inputs },
+            RouteInputs { attachments, gateways: &gateway_inputs },
         );
         let (parents, own_adjustments) = builder.add_unit(inputs, |builder| {
             builder.set_owner(route);
@@ -155,7 +155,11 @@ pub(crate) fn translate<'a>(
         adjustments.iter().flat_map(|(route, own)| own.expressions.iter().map(|item| (*route, item)));
     overrides::apply(builder, feedback, &Vec::from_iter(expressions));
     let denials = adjustments.iter().flat_map(|(route, own)| own.denials.iter().map(|item| (*route, item)));
-    denials::apply(builder, feedback, &Vec::from_iter(denials));
+    let denials = Vec::from_iter(denials);
+    if !denials.is_empty() {
+        let members = attachment::listener_members(&routes, &attachments, &gateways);
+        denials::apply(builder, feedback, &denials, &members);
+    }
     tls_policies.report(feedback);
     builder.clear_owner();
     for gateway in gateways {
@@ -250,14 +254,7 @@ fn translate_for_parent<'a>(
             } else {
                 Tier::HIGHEST
             };
-            http::deny_unserved_rules(
-                resolver.builder,
-                route,
-                (denied, attachment.parent),
-                port,
-                tier,
-                adjustments,
-            );
+            http::deny_unserved_rules(resolver.builder, route, denied, port, tier, adjustments);
         }
     }
     resolver.report.into_status(route, attachment.parent, attachment.listeners.clone().err())

@@ -46,6 +46,7 @@ pub use cache::TranslationCache;
 pub(crate) use inherited::InheritedSplits;
 pub(crate) use instance_limit::InstanceSummary;
 pub(crate) use memory_budget::MemoryBudget;
+pub(crate) use output::OwnedRoute;
 pub use output::Part;
 pub(crate) use overdrafts::Overdrafts;
 pub use patch::patch_between;

@@ -9,7 +9,7 @@ use std::{
 use super::{
     blocks::needs_denials,
     copies::{CopyLimits, ListenerIndex, NAMESPACE_ROUTES_MAX, OBJECT_ROUTES_MAX, matches_of},
-    denials::DenialCause,
+    denials::{DenialCause, ListenerMembers},
     hostnames::{covers, intersect, specificity},
     instance::{AbsentListener, GatewayInstance},
     listeners::ResolvedListener,
@@ -41,7 +41,7 @@ pub(super) struct Attachment<'a> {
     pub denied_hostnames: Vec<DeniedHostname<'a>>,
 }
 
-/// The host name of a listener through which a protected route cannot be served, because the route is too large or the listener is absent.
+/// The host name of a listener through which a route cannot be served, because the route is too large or the listener is absent.
 #[derive(Clone, Copy, Hash)]
 pub(super) struct DeniedHostname<'a> {
     /// The index of a listener that may receive the route's requests.
@@ -73,6 +73,29 @@ impl<'a> Attachment<'a> {
 /// Returns the index of the Gateway and that of the listener, for each listener that serves a route.
 pub(super) fn listeners_of(attachments: &[Attachment<'_>]) -> impl Iterator<Item = ListenerIndex> {
     attachments.iter().flat_map(|own| own.listeners.iter().flatten().map(|index| (own.gateway, *index)))
+}
+
+/// Returns the routes that each listener serves, or would serve if it worked. `attachments` has those of each of the `routes`.
+pub(super) fn listener_members<'s, 'a>(
+    routes: &[&'a Object<Route>],
+    attachments: &[Vec<Attachment<'a>>],
+    gateways: &'s [GatewayInstance<'a>],
+) -> ListenerMembers<'s> {
+    let mut members = ListenerMembers::new();
+    for (route, attachments) in routes.iter().zip(attachments) {
+        for attachment in attachments {
+            let GatewayInstance { listeners, ports, .. } = &gateways[attachment.gateway];
+            let served =
+                attachment.listeners.iter().flatten().map(|&own| (own, &*listeners[own].spec.hostname));
+            let awaited = attachment.denied_hostnames.iter().filter(|own| own.cause.is_temporary());
+            for (receiver, hostname) in served.chain(awaited.map(|own| (own.receiver, own.hostname))) {
+                if let Some(port) = ports.get(&listeners[receiver].port()) {
+                    members.entry((&port.listener_name, hostname)).or_default().insert(&route.id, route);
+                }
+            }
+        }
+    }
+    members
 }
 
 /// Maps each Gateway and ListenerSet of this controller to the index of the Gateway, and to the indexes of its own listeners.
@@ -130,12 +153,11 @@ impl<'a> ParentIndex<'a> {
                 hostname: &gateway.listeners[receiver].spec.hostname,
                 cause: DenialCause::Route,
             }));
-            if denied.is_empty() || !needs_denials(builder, route) {
-                continue;
-            }
-            for own in &denied {
-                let port = gateway.listeners[own.receiver].port();
-                gateway.ports.entry(port).and_modify(|port| port.has_expressions = true);
+            if !denied.is_empty() && needs_denials(builder, route) {
+                for own in &denied {
+                    let port = gateway.listeners[own.receiver].port();
+                    gateway.ports.entry(port).and_modify(|port| port.has_expressions = true);
+                }
             }
             attachment.denied_hostnames = denied;
         }

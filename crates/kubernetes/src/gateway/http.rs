@@ -1,12 +1,14 @@
 //! Expands an HTTPRoute or GRPCRoute into one gogate route for each combination of host and match.
 
+use std::rc::Rc;
+
 use gogate_config::spec::{MatchSpec, RouteSpec};
 
 use super::{
     attachment::DeniedHostname,
     backends::BackendResolver,
-    blocks::{blocking_matches, merge_matches},
-    denials::{Denial, DenialCause, Guarded},
+    blocks::{BlockedPaths, blocking_matches, blocks, can_be_widened},
+    denials::{Denial, DenialCause},
     exclusions::EXCLUSIONS_MAX,
     listeners::ResolvedListener,
     matches::{covering_match, is_catch_all, matches_of_rule, translate_match, widen},
@@ -14,7 +16,7 @@ use super::{
     overrides::SharedExpression,
     ports::Port,
     precedence::PathRank,
-    rules::{has_policies, is_block, is_protected_rule, translate_rule},
+    rules::{has_policies, is_protected_rule, translate_rule},
     shared_hosts::SharedHosts,
 };
 use crate::{
@@ -24,8 +26,6 @@ use crate::{
         values::fixed_response,
     },
     resources::{
-        Kind,
-        gateway_api::Reference,
         object::Object,
         routes::{Match, Route},
     },
@@ -59,12 +59,14 @@ pub(super) fn add_routes<'a>(
             resolver.report.reject_rule(rule_index, problem);
             fixed_response(500)
         });
-        if is_protected_rule(route, rule) || is_block(rule) && !rule.matches.iter().all(is_catch_all) {
-            mark_optional_kinds(resolver, listener);
-        }
         let label =
             format!("{}/{}", route.id.name, rule.name.clone().unwrap_or_else(|| rule_index.to_string()));
         for (match_index, source) in matches_of_rule(rule).iter().enumerate() {
+            let is_restricted = has_policies(route, rule);
+            let is_blocked = blocks(resolver.builder, route, rule, source);
+            if is_restricted || is_blocked {
+                mark_optional_kinds(resolver, listener);
+            }
             let (conditions, rank) = match translate_match(source) {
                 Ok(translated) => translated,
                 Err(problem) => {
@@ -82,6 +84,7 @@ pub(super) fn add_routes<'a>(
                     named_host: named_hosts.get(port.node_port, host),
                     shared_hosts,
                     is_protected: is_protected_rule(route, rule),
+                    needs_denial: is_restricted || is_blocked && can_be_widened(source),
                 };
                 let Err(problem) = placement.serve(resolver, action, (&conditions, rank), adjustments) else {
                     continue;
@@ -92,11 +95,11 @@ pub(super) fn add_routes<'a>(
     }
 }
 
-/// Denies the requests that a route restricts or blocks, while it cannot be served through the `denied` listener of its `parent`.
+/// Denies the requests that a route restricts or blocks, while it cannot be served through the `denied` listener.
 pub(super) fn deny_unserved_rules<'a>(
     builder: &PartBuilder<'_>,
     route: &'a Object<Route>,
-    (denied, parent): (&DeniedHostname<'a>, &Reference),
+    denied: &DeniedHostname<'a>,
     port: &Port<'a>,
     tier: Tier,
     adjustments: &mut Adjustments,
@@ -105,24 +108,21 @@ pub(super) fn deny_unserved_rules<'a>(
     let counts = |source: &&Match| denied.cause != DenialCause::WiderHost || !is_catch_all(source);
     let with_policies = route.spec.rules.iter().filter(|rule| has_policies(route, rule));
     let restricted = covering_match(with_policies.flat_map(matches_of_rule).filter(counts));
-    let blocked = merge_matches(blocking_matches(builder, route).filter(counts));
-    let blocked_scope = if route.spec.rules.iter().all(is_block) { Guarded::Host } else { Guarded::AllRules };
-    let matches: Vec<_> = (restricted.into_iter().map(|own| (own, Guarded::RulesWithPolicies)))
-        .chain(blocked.into_iter().map(|own| (own, blocked_scope)))
-        .collect();
+    let blocked = BlockedPaths::group(blocking_matches(builder, route).filter(counts));
+    let matches = (restricted.into_iter().map(|own| (own, None)))
+        .chain(blocked.into_iter().map(|own| (own.to_match(), Some(Rc::new(own)))));
     let label = format!("{}/unserved", route.id.name);
     let is_behind_named_routes = denied.cause == DenialCause::WiderHostBehindNamedRoutes;
     let mut hosts = port.route_hosts(denied.hostname, &route.spec.hostnames);
     // The route is served under each host that it names below the absent listener's host name.
     hosts.retain(|host| !is_behind_named_routes || route.spec.hostnames.iter().all(|own| own != host));
-    for (index, (conditions, guarded)) in matches.into_iter().enumerate() {
+    for (index, (conditions, blocked)) in matches.enumerate() {
         for host in &hosts {
             let name =
                 entry_name(&label, &(&route.id, &port.listener_name, host, is_behind_named_routes, index));
             let mut denial = denial(port, host, name, conditions.clone(), (tier, PathRank::Exact));
-            (denial.cause, denial.guarded) = (denied.cause, guarded);
-            denial.spared_parent =
-                parent.target(Kind::Gateway, route.namespace()).filter(|_| is_behind_named_routes);
+            (denial.cause, denial.blocked) = (denied.cause, blocked.clone());
+            denial.listener_hostname = denied.hostname.to_owned();
             adjustments.denials.push(denial);
         }
     }
@@ -143,6 +143,8 @@ struct Placement<'s, 'a> {
     named_host: Option<&'s NamedHost<'a>>,
     shared_hosts: &'s SharedHosts<'a>,
     is_protected: bool,
+    /// Whether the requests of the match are denied if the match is invalid.
+    needs_denial: bool,
 }
 
 impl<'a> Placement<'_, 'a> {
@@ -153,7 +155,7 @@ impl<'a> Placement<'_, 'a> {
         (conditions, rank): (&MatchSpec, PathRank),
         adjustments: &mut Adjustments,
     ) -> Result<(), String> {
-        let Self { port, host, named_host, is_protected, .. } = *self;
+        let Self { port, host, named_host, is_protected, needs_denial, .. } = *self;
         let (route, merges_namespaces) = (resolver.route, resolver.builder.settings.merge_namespaces);
         let group = named_host.map(|named| named.sharing_group_of(route)).unwrap_or_default();
         let shared =
@@ -167,7 +169,7 @@ impl<'a> Placement<'_, 'a> {
         let denial_of =
             |conditions| denial(port, host, derived_name(&name, "denial"), conditions, (tier, rank));
         let share = share
-            .inspect_err(|_| adjustments.denials.extend(is_protected.then(|| denial_of(conditions.clone()))))?
+            .inspect_err(|_| adjustments.denials.extend(needs_denial.then(|| denial_of(conditions.clone()))))?
             .flatten();
         let mut own_conditions =
             share.as_ref().map_or_else(|| Some(conditions.clone()), |share| share.conditions.clone());
@@ -187,7 +189,7 @@ impl<'a> Placement<'_, 'a> {
         });
         let route = own_conditions.map(|own| port.place_route(action, host, own, (tier, own_rank)));
         match route.map(|route| resolver.builder.add_route(route)).transpose() {
-            Err(problem) if is_protected && resolver.builder.has_invalid_match(host, conditions) => {
+            Err(problem) if needs_denial && resolver.builder.has_invalid_match(host, conditions) => {
                 adjustments.denials.push(denial_of(widen(conditions.clone())));
                 Err(problem
                     + "; because the rule has policies or blocks a path, this namespace's routes respond with 500 to the requests that it might match")

@@ -11,7 +11,6 @@ use super::{
     backends::{BackendResolver, weighted_backends},
     external_auth::{FORWARD_AUTH_ANNOTATION, add_external_auth, find_external_auth},
     filters::{extend_policy, mirror_percent, translate_redirect},
-    matches::{first_segment, is_catch_all, matches_of_rule},
     references::gogate_annotations,
     sessions::{Session, translate_session},
 };
@@ -21,7 +20,7 @@ use crate::{
         Kind,
         gateway_api::{Listener, Reference},
         object::Object,
-        routes::{Filter, Match, Route, Rule},
+        routes::{Filter, Redirect, Route, Rule},
     },
     status::Failure,
 };
@@ -39,9 +38,9 @@ pub(super) fn translate_rule(
     let external_auth = find_external_auth(resolver.route.id.kind, rule)?;
     // A filter may replace the prefix only if the rule has exactly one match.
     let prefix = rule.matches.first().map_or("", |first| &first.path.value);
-    let mut route = match rule.filters.iter().find(|filter| filter.r#type == "RequestRedirect") {
-        Some(filter) => RouteSpec {
-            redirect: Some(translate_redirect(&filter.request_redirect, listener, prefix)?),
+    let mut route = match redirect_of(rule) {
+        Some(redirect) => RouteSpec {
+            redirect: Some(translate_redirect(redirect, listener, prefix)?),
             ..RouteSpec::default()
         },
         None => forward_to_backends(resolver, rule, session.as_ref(), prefix)?,
@@ -188,8 +187,11 @@ fn resolve_extension(
     })
 }
 
-pub(super) fn is_redirect(rule: &Rule) -> bool {
-    rule.filters.iter().any(|filter| filter.r#type == "RequestRedirect")
+pub(super) fn redirect_of(rule: &Rule) -> Option<&Redirect> {
+    rule.filters
+        .iter()
+        .find(|filter| filter.r#type == "RequestRedirect")
+        .map(|filter| &filter.request_redirect)
 }
 
 /// Returns whether a rule has gogate's policies or an authorization service.
@@ -202,18 +204,12 @@ pub(super) fn has_policies(route: &Object<Route>, rule: &Rule) -> bool {
 
 /// Returns whether a rule has no other purpose than to block its requests.
 pub(super) fn is_block(rule: &Rule) -> bool {
-    !is_redirect(rule) && weighted_backends(rule).next().is_none()
+    redirect_of(rule).is_none() && weighted_backends(rule).next().is_none()
 }
 
-/// Returns whether a served rule restricts or blocks its requests, which must then never reach another rule. A block counts only for whole
-/// paths with a known beginning, because the denial for an invalid match would otherwise close the whole host. A catch-all counts beside
-/// other rules, but not as the default of a route without rules.
+/// Returns whether a rule is meant to restrict or block its requests. Such a rule keeps them where the order of rules is approximated.
 pub(super) fn is_protected_rule(route: &Object<Route>, rule: &Rule) -> bool {
-    let blocks_path = |own: &Match| {
-        let is_unconditional = own.method.is_none() && own.headers.is_empty() && own.query_params.is_empty();
-        is_unconditional && first_segment(own).is_some() || is_catch_all(own) && route.spec.rules.len() > 1
-    };
-    has_policies(route, rule) || is_block(rule) && matches_of_rule(rule).iter().all(blocks_path)
+    has_policies(route, rule) || is_block(rule)
 }
 
 pub(super) fn is_protected(route: &Object<Route>) -> bool {

@@ -1,9 +1,15 @@
 //! The requests that a rule does not forward stay closed while that rule is not served, and no other requests are closed.
 
+use gogate_kubernetes::resources::Kind;
+use rand::{
+    SeedableRng,
+    rngs::StdRng,
+    seq::{IndexedRandom, SliceRandom},
+};
 use serde_json::{Value, json};
 
 use crate::{
-    harness::Cluster,
+    harness::{Cluster, seeds},
     listener_changes::{add_broken_set, add_route, cluster, protected_rule, rule, targets},
 };
 
@@ -51,19 +57,20 @@ fn every_kind_of_block_closes_exactly_its_requests_while_its_listener_set_does_n
 }
 
 #[test]
-fn a_redirect_or_a_missing_service_at_the_root_does_not_close_a_served_host() {
-    for (r#type, path) in [("PathPrefix", "/"), ("Exact", "/"), ("RegularExpression", "/.*")] {
-        for blocked in &blocks(r#type, path)[2..] {
-            let mut cluster = cluster_with_outage();
-            add_route(
-                &mut cluster,
-                "shop/app",
-                "ListenerSet",
-                &[],
-                &[rule("PathPrefix", "/a"), blocked.clone()],
-            );
-            assert_eq!(targets(&cluster, ["app.shop.test/"]), ["shop/open"], "{blocked}");
-        }
+fn a_route_that_only_redirects_or_lacks_its_service_does_not_close_a_served_host() {
+    let [block, _, missing, redirect] = blocks("PathPrefix", "/");
+    let (open, [.., start_page]) = (rule("PathPrefix", "/public"), blocks("Exact", "/"));
+    for (rules, expected) in [
+        (vec![missing.clone()], "shop/open"),
+        (vec![redirect.clone()], "shop/open"),
+        (vec![open.clone(), start_page], "shop/open"),
+        (vec![block], "500"),
+        (vec![open.clone(), missing], "500"),
+        (vec![open, redirect], "500"),
+    ] {
+        let mut cluster = cluster_with_outage();
+        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &rules);
+        assert_eq!(targets(&cluster, ["app.shop.test/"]), [expected], "{rules:?}");
     }
 }
 
@@ -73,19 +80,99 @@ fn a_block_with_a_condition_denies_only_the_requests_that_meet_it() {
     let blocked = json!({ "matches": [{ "method": "TRACE" }] });
     add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/"), blocked]);
     let document = cluster.document();
-    let denials = document["routes"].as_array().unwrap().iter().filter(|own| own["respond"]["status"] == 500);
-    let conditions = denials.map(|own| (&own["match"]["host"], &own["match"]["methods"]));
+    let routes = document["routes"].as_array().unwrap();
+    let exclusions = routes.iter().filter_map(|own| own["match"]["not"].as_array()).flatten();
+    let conditions = exclusions.map(|own| (&own["host"], &own["methods"]));
     assert_eq!(Vec::from_iter(conditions), [(&json!("app.shop.test"), &json!(["TRACE"]))]);
 }
 
 #[test]
-fn only_a_route_that_does_nothing_but_block_guards_all_teams_of_its_host() {
-    let [block, _, mistake, _] = blocks("PathPrefix", "/admin");
-    for (blocked, expected) in [(block, "500"), (mistake, "shop/open")] {
+fn a_block_guards_only_the_teams_that_use_its_listener_and_reports_that() {
+    for blocked in blocks("PathPrefix", "/admin") {
         let mut cluster = cluster_with_outage();
-        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/")]);
         add_route(&mut cluster, "blog/guard", "ListenerSet", &[], &[blocked]);
-        assert_eq!(targets(&cluster, ["app.shop.test/admin", "app.shop.test/"]), [expected, "shop/open"]);
+        assert_eq!(targets(&cluster, ["app.shop.test/admin"]), ["shop/open"]);
+        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/")]);
+        assert_eq!(targets(&cluster, ["app.shop.test/admin", "app.shop.test/"]), ["500", "shop/open"]);
+        let warnings = cluster.translate().feedback.warnings;
+        assert!(
+            warnings.iter().any(|own| own.object.name.name == "open" && own.message.contains("blog/guard"))
+        );
+    }
+}
+
+/// Attaches a route to the Gateway and to its ListenerSet.
+fn add_route_to_both(cluster: &mut Cluster, name: &str, hostnames: &[&str], rules: &[Value]) {
+    let parents =
+        ["Gateway", "ListenerSet"].map(|kind| json!({ "kind": kind, "name": "edge", "namespace": "shop" }));
+    let spec = json!({ "parentRefs": parents, "hostnames": hostnames, "rules": rules });
+    cluster.add(Kind::HttpRoute, name, &json!({ "spec": spec }).to_string());
+}
+
+#[test]
+fn an_outage_takes_only_the_requests_that_the_working_listener_does_not_forward() {
+    let paths = ["/", "/api", "/api/health", "/api/health/details", "/docs", "/other"];
+    let urls = paths.map(|path| format!("app.shop.test{path}"));
+    for seed in seeds(300) {
+        let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), cluster());
+        let mut rules = |is_block: bool| {
+            Vec::from_iter((0..3).map(|_| {
+                let r#type = *["PathPrefix", "PathPrefix", "Exact"].choose(&mut random).unwrap();
+                let path = *paths[usize::from(r#type == "Exact")..5].choose(&mut random).unwrap();
+                if is_block {
+                    blocks(r#type, path).choose(&mut random).unwrap().clone()
+                } else {
+                    rule(r#type, path)
+                }
+            }))
+        };
+        let mut routes = [("shop/app", rules(false)), ("blog/guard", rules(true))];
+        routes.shuffle(&mut random);
+        for (name, rules) in &routes {
+            let hostnames = *[&["app.shop.test"][..], &["*.shop.test"], &[]].choose(&mut random).unwrap();
+            if *name == "shop/app" {
+                add_route_to_both(&mut cluster, name, hostnames, rules);
+            } else {
+                add_route(&mut cluster, name, "ListenerSet", hostnames, rules);
+            }
+        }
+        add_broken_set(&mut cluster);
+        let forwarded = |cluster: &Cluster| {
+            targets(cluster, urls.each_ref().map(String::as_str)).map(|target| target == "shop/app")
+        };
+        let during_outage = forwarded(&cluster);
+        cluster.tls_secret("shop/typo");
+        assert_eq!(during_outage, forwarded(&cluster), "seed {seed}: {routes:?}");
+    }
+}
+
+#[test]
+fn many_unserved_blocks_of_several_teams_leave_the_other_hosts_of_a_wildcard_open() {
+    let mut cluster = cluster_with_outage();
+    add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/")]);
+    for team in ["blue", "green"] {
+        let rules = Vec::from_iter((0..40).map(|number| {
+            json!({ "matches": [{ "path": { "value": "/admin" }, "queryParams": [{ "name": team, "value": number.to_string() }] }] })
+        }));
+        add_route(&mut cluster, &format!("{team}/guard"), "ListenerSet", &[], &rules);
+    }
+    assert_eq!(targets(&cluster, ["www.shop.test/admin", "app.shop.test/"]), ["shop/open", "shop/open"]);
+}
+
+#[test]
+fn a_block_with_an_invalid_expression_denies_the_paths_with_its_beginning() {
+    for mut blocked in blocks("RegularExpression", "/admin/(?!login).*") {
+        let second = json!({ "path": { "type": "RegularExpression", "value": r".*\.env" } });
+        blocked["matches"].as_array_mut().unwrap().push(second);
+        let mut cluster = cluster();
+        add_route(
+            &mut cluster,
+            "shop/web",
+            "Gateway",
+            &["app.shop.test"],
+            &[rule("PathPrefix", "/"), blocked],
+        );
+        assert_eq!(targets(&cluster, ["app.shop.test/admin/a", "app.shop.test/"]), ["500", "shop/web"]);
     }
 }
 
@@ -157,4 +244,19 @@ fn an_unserved_block_guards_the_service_of_another_team_to_which_its_route_forwa
     add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[open, blocked]);
     add_route(&mut cluster, "blog/web", "Gateway", &["*.shop.test"], &[rule("PathPrefix", "/")]);
     assert_eq!(targets(&cluster, ["app.shop.test/admin", "app.shop.test/"]), ["500", "blog/web"]);
+}
+
+#[test]
+fn every_kind_of_block_records_that_it_depends_on_the_permission_for_listener_sets() {
+    let policies_with = |rule: Value| {
+        let mut cluster = cluster_with_outage();
+        cluster.tls_secret("shop/typo");
+        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule]);
+        cluster.document()["policies"].take()
+    };
+    let marker = policies_with(protected_rule("/admin"));
+    assert_ne!(policies_with(rule("PathPrefix", "/admin")), marker);
+    for blocked in blocks("PathPrefix", "/admin") {
+        assert_eq!(policies_with(blocked.clone()), marker, "{blocked}");
+    }
 }

@@ -614,19 +614,31 @@ fn a_protected_rule_does_not_change_the_order_of_the_other_rules_of_its_route() 
 }
 
 #[test]
-fn a_protected_path_without_host_names_reports_an_open_route_that_serves_it_instead() {
-    for (host, path, service, events) in [
-        ("app.shop.test", "/", "old", 1),
-        ("app.shop.test", "/", "new", 0),
-        ("app.shop.test", "/cart", "old", 0),
-        ("*.shop.test", "/", "old", 0),
-    ] {
-        let (mut cluster, mut open) = (cluster(), rule("PathPrefix", path));
-        open["backendRefs"][0]["name"] = json!(service);
-        add_route(&mut cluster, "shop/admin", "Gateway", &[], &[protected_rule("/admin")]);
-        add_route(&mut cluster, "shop/open", "Gateway", &[host], &[open]);
-        let warnings = cluster.translate().feedback.warnings;
-        let is_bypassed = |own: &&Warning| own.object.name.name == "admin" && own.message.contains(host);
-        assert_eq!(warnings.iter().filter(is_bypassed).count(), events, "{host}{path} to {service}");
+fn a_path_that_is_protected_for_all_hosts_reports_an_open_route_that_serves_it_instead() {
+    let (all, mut block, mut expression) =
+        (rule("PathPrefix", "/"), rule("PathPrefix", "/admin"), protected_rule("/"));
+    block["backendRefs"] = json!([]);
+    expression["matches"] = rule("RegularExpression", "(?i)/(admin|internal)(/.*)?")["matches"].take();
+    let mut other_service = all.clone();
+    other_service["backendRefs"][0] = json!({ "name": "old", "namespace": "blog", "port": 80 });
+    for guard in [protected_rule("/admin"), block.clone(), expression] {
+        for hostnames in [&[][..], &["*.shop.test"]] {
+            for (host, rules, events) in [
+                ("app.shop.test", vec![all.clone(), protected_rule("/billing")], 1),
+                ("app.shop.test", vec![rule("PathPrefix", "/admin/users")], 1),
+                ("app.shop.test", vec![all.clone(), guard.clone()], 0),
+                ("app.shop.test", vec![other_service.clone()], 0),
+                ("app.shop.test", vec![rule("Exact", "/"), rule("PathPrefix", "/cart")], 0),
+                ("*.shop.test", vec![all.clone()], 0),
+            ] {
+                let mut cluster = cluster();
+                add_route(&mut cluster, "shop/admin", "Gateway", hostnames, std::slice::from_ref(&guard));
+                add_route(&mut cluster, "shop/open", "Gateway", &[host], &rules);
+                let warnings = cluster.translate().feedback.warnings;
+                let is_bypassed =
+                    |own: &&Warning| own.object.name.name == "admin" && own.message.contains(host);
+                assert_eq!(warnings.iter().filter(is_bypassed).count(), events, "{guard}, {host}: {rules:?}");
+            }
+        }
     }
 }
