@@ -114,7 +114,7 @@ impl<'a> SecretSync<'a> {
                 keep_free: keep_free(name),
             })
             .collect();
-        missing.sort_by(|one, other| one.owner.cmp(&other.owner));
+        missing.sort_by(|one, other| (one.keep_free, &one.owner).cmp(&(other.keep_free, &other.owner)));
         if missing.len() > IMMEDIATE_WRITES_MAX {
             let is_replacement = |name: &str| rejections.active.replaced_cas.contains_key(name);
             let deferred: Vec<_> = missing
@@ -244,7 +244,13 @@ impl<'a> SecretSync<'a> {
     }
 }
 
-async fn write_batch(admin: &AdminApi, queue: &VecDeque<NewSecret>) -> Vec<WriteResult> {
-    let batch = queue.iter().take(CONCURRENT_WRITES);
-    join_all(batch.map(|secret| admin.store_secret(&secret.name, &secret.value, secret.keep_free))).await
+async fn write_batch<'a>(admin: &AdminApi, queue: &'a VecDeque<NewSecret>) -> Vec<WriteResult> {
+    // The gateway checks the free space before concurrent writes have used theirs.
+    let mut bytes_before = 0;
+    let write = |secret: &'a NewSecret| {
+        let keep_free = secret.keep_free.map(|bytes| bytes + bytes_before);
+        bytes_before += secret.name.len() + secret.value.len();
+        admin.store_secret(&secret.name, &secret.value, keep_free)
+    };
+    join_all(queue.iter().take(CONCURRENT_WRITES).map(write)).await
 }

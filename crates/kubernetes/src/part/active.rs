@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
     mem::replace,
     ops::Bound,
+    sync::Arc,
 };
 
 use gogate_config::spec::Credential;
@@ -14,7 +15,7 @@ use super::{
     recent_entries::RecentEntries,
     served::ServedEntries,
 };
-use crate::resources::{Kind, QualifiedName};
+use crate::resources::{Kind, ObjectId, QualifiedName, object::Owner};
 
 /// The number of removed certificates, and that of removed CAs, that may return when the nodes' memory is full. They fit into the reserve of a small node.
 const REMOVED_SECRETS_MAX: usize = 100;
@@ -59,8 +60,10 @@ pub(crate) struct ActiveDocument {
     pub secret_bytes: HashMap<String, usize>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
-    /// The namespace of each of the latest secrets that the part has lost, until that namespace gains another one.
-    pub vacancies: VecDeque<String>,
+    /// The oldest user of each secret whose value the controller has stored.
+    pub secret_users: HashMap<String, Option<Arc<Owner>>>,
+    /// The user of each of the latest secrets that the part has lost, until that object gains another one.
+    pub vacancies: VecDeque<Option<ObjectId>>,
     /// The stored CA certificates of each listener, server name and service, by its [`CaUser`].
     pub cas: HashMap<CaUser, String>,
     /// The latest entries that have lost their CA certificates, oldest first. The gateway cannot report them.
@@ -123,11 +126,13 @@ impl ActiveDocument {
     }
 
     fn record_vacancies(&mut self, part: &Part) {
-        let lost = self.key_pairs.union(&self.other_secrets).filter(|name| !part.uses_secret(name));
-        self.vacancies.extend(lost.map(|name| namespace_of_entry(name).to_owned()));
-        let is_new = |name: &&String| !self.key_pairs.contains(*name) && !self.other_secrets.contains(*name);
-        for gained in part.secret_owners.keys().filter(is_new) {
-            take_one(&mut self.vacancies, namespace_of_entry(gained));
+        let lost = self.secret_users.extract_if(|name, _| !part.uses_secret(name));
+        self.vacancies.extend(lost.map(|(_, user)| user.map(|own| own.id.clone())));
+        for name in part.secrets.keys() {
+            if !self.secret_users.contains_key(name) {
+                take_one(&mut self.vacancies, &user_of(part, name));
+                self.secret_users.insert(name.clone(), part.secret_owners.get(name).cloned().flatten());
+            }
         }
         self.vacancies.drain(..self.vacancies.len().saturating_sub(REMOVED_SECRETS_MAX));
     }
@@ -145,16 +150,16 @@ impl ActiveDocument {
         }
         let used: BTreeSet<_> = part.secret_owners.keys().cloned().collect();
         let leaving = self.key_pairs.union(&self.other_secrets).filter(|name| !has_version_of(&used, name));
-        let mut leaving = leaving.map(|name| namespace_of_entry(name).to_owned()).collect();
+        let mut leaving = leaving.map(|name| namespace_of_entry(name)).collect();
         let mut vacancies = self.vacancies.clone();
-        let mut role_of = |name: &str| {
+        let mut role_of = |name: &'a str| {
             let (namespace, replaced_ca) = (namespace_of_entry(name), self.replaced_cas.get(name));
             if [&self.key_pairs, &self.other_secrets].into_iter().any(|names| has_version_of(names, name))
                 || replaced_ca.is_some_and(|old| self.other_secrets.contains(old))
-                || take_one(&mut leaving, namespace)
+                || take_one(&mut leaving, &namespace)
             {
                 SecretRole::Renewal
-            } else if take_one(&mut vacancies, namespace) || replaced_ca.is_some() {
+            } else if take_one(&mut vacancies, &user_of(part, name)) || replaced_ca.is_some() {
                 SecretRole::Return
             } else {
                 SecretRole::Addition
@@ -167,7 +172,7 @@ impl ActiveDocument {
     pub fn inherit(&mut self, earlier: Self) {
         self.removed_key_pairs = earlier.removed_key_pairs;
         self.removed_cas = earlier.removed_cas;
-        self.vacancies = earlier.vacancies;
+        (self.secret_users, self.vacancies) = (earlier.secret_users, earlier.vacancies);
         self.secret_bytes = earlier.secret_bytes;
         self.recent_entries = earlier.recent_entries;
     }
@@ -253,9 +258,13 @@ fn cas(part: &Part) -> impl Iterator<Item = (CaUser, &String)> {
     of_listeners.chain(of_services)
 }
 
-/// Removes one occurrence of `namespace`, and returns whether there was one.
-fn take_one(namespaces: &mut VecDeque<String>, namespace: &str) -> bool {
-    namespaces.iter().position(|own| own == namespace).and_then(|index| namespaces.remove(index)).is_some()
+fn user_of(part: &Part, secret: &str) -> Option<ObjectId> {
+    part.secret_owners.get(secret)?.as_ref().map(|owner| owner.id.clone())
+}
+
+/// Removes one occurrence of `item`, and returns whether there was one.
+fn take_one<T: PartialEq>(items: &mut VecDeque<T>, item: &T) -> bool {
+    items.iter().position(|own| own == item).and_then(|index| items.remove(index)).is_some()
 }
 
 fn stored_name(credential: &Credential) -> Option<&String> {

@@ -298,7 +298,7 @@ impl MockState {
     fn respond_as_gateway(&mut self, method: &str, path: &str, query: &str, body: Value) -> (u16, Value) {
         if let Some(name) = path.strip_prefix("/v1/secrets/") {
             let kept = query.strip_prefix("keep_free=").map_or(0, |bytes| bytes.parse().unwrap());
-            let reserved = self.reserved_secrets - self.reserved_secrets * kept / (256 << 10);
+            let reserved = self.reserved_secrets.saturating_sub(self.reserved_secrets * kept / (256 << 10));
             match self.secret_limit {
                 _ if method == "DELETE" => _ = self.secrets.remove(name),
                 Some((limit, status, kind)) if self.secrets.len() >= limit + reserved => {

@@ -425,3 +425,29 @@ fn secrets_that_follow_deleted_ones_leave_half_of_the_reserve_to_renewals() {
     servers
         .wait_until(|state| is_served(state, 0) && *certificate_of(state.parts.last().unwrap(), 0) != before);
 }
+
+#[test]
+fn a_waiting_secret_does_not_take_the_place_of_one_that_returns() {
+    let servers = servers_with_sites(2);
+    let is_served =
+        |state: &MockState| state.parts.last().is_some_and(|part| certificate_of(part, 1).is_string());
+    let waiting = servers.update(|state| state.objects.get_mut("secrets").unwrap().remove(0));
+    let _controller = servers.start_controller();
+    servers.wait_until(is_served);
+    let removed = servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((0, 409, "secret-store-full")), 2);
+        state.watch_generation += 1;
+        state.objects.get_mut("secrets").unwrap().remove(0)
+    });
+    servers.wait_until(|state| state.secrets.is_empty());
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap().push(waiting);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| has_event(state, 0, "no space"));
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap().push(removed);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(is_served);
+}
