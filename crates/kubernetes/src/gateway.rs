@@ -11,6 +11,7 @@ mod bypasses;
 mod classes;
 mod copies;
 mod denials;
+mod denied_routes;
 mod exclusions;
 mod external_auth;
 mod filters;
@@ -22,6 +23,7 @@ mod listeners;
 mod matches;
 mod named_hosts;
 mod overrides;
+mod path_sets;
 mod ports;
 mod precedence;
 mod references;
@@ -88,7 +90,7 @@ pub(crate) fn translate<'a>(
     if copies.is_reached {
         builder.record_excess_copies();
     }
-    feedback.warnings.extend(bypasses::warnings(&routes, &attachments, &gateways));
+    feedback.warnings.extend(bypasses::warnings(builder, &routes, &attachments, &gateways));
 
     for port in gateways.iter_mut().flat_map(|gateway| gateway.ports.values_mut()) {
         port.uses_priorities = port.has_expressions && builder.rejections.active.lacks_format_9
@@ -158,7 +160,7 @@ pub(crate) fn translate<'a>(
     let denials = Vec::from_iter(denials);
     if !denials.is_empty() {
         let members = attachment::listener_members(&routes, &attachments, &gateways);
-        denials::apply(builder, feedback, &denials, &members);
+        denied_routes::apply(builder, feedback, &denials, &members);
     }
     tls_policies.report(feedback);
     builder.clear_owner();

@@ -9,7 +9,8 @@ use std::{
 use super::{
     blocks::needs_denials,
     copies::{CopyLimits, ListenerIndex, NAMESPACE_ROUTES_MAX, OBJECT_ROUTES_MAX, matches_of},
-    denials::{DenialCause, ListenerMembers},
+    denials::DenialCause,
+    denied_routes::ListenerMembers,
     hostnames::{covers, intersect, specificity},
     instance::{AbsentListener, GatewayInstance},
     listeners::ResolvedListener,

@@ -8,10 +8,8 @@ use gogate_config::{path_regex, spec::MatchSpec};
 use super::{
     backends::{find_backend, weighted_backends},
     hostnames::{covers, specificity},
-    matches::{
-        beginning_of, first_segment, is_catch_all, matches_of_rule, specificity_of, translate_match, widen,
-    },
-    precedence::PathRank,
+    matches::{first_segment, is_catch_all, matches_of_rule, specificity_of, translate_match, widen},
+    path_sets::LiteralPath,
     rules::{has_policies, is_block, redirect_of},
 };
 use crate::{
@@ -32,26 +30,33 @@ pub(super) struct BlockedPaths {
 }
 
 #[derive(Clone)]
-struct BlockedPath {
-    regex: String,
-    rank: PathRank,
-    beginning: String,
+enum BlockedPath {
+    /// A path or prefix, and the narrower ones that other rules receive.
+    Literal(LiteralPath, Vec<LiteralPath>),
+    Regex(String),
+}
+
+/// A match of a forwarding rule that has a literal path and no other condition.
+struct Rival<'a> {
+    route: &'a Object<Route>,
+    path: LiteralPath,
+    /// The specificity of the name by which the route selects the host, or `None` if it competes by its paths alone.
+    name: Option<u64>,
+}
+
+/// Returns whether a rule sends at least some of its requests to a Service.
+fn forwards(builder: &PartBuilder<'_>, route: &Object<Route>, rule: &Rule) -> bool {
+    redirect_of(rule).is_none()
+        && weighted_backends(rule).any(|(own, _)| find_backend(builder, route, &own.reference).is_ok())
 }
 
 /// Returns whether `route` keeps the requests of one of a rule's matches from its application.
 pub(super) fn blocks(builder: &PartBuilder<'_>, route: &Object<Route>, rule: &Rule, source: &Match) -> bool {
-    if is_block(rule) {
-        return true;
-    }
     // A route that does nothing else than redirect or fail is not protecting an application.
-    if route.spec.rules.len() == 1 && is_catch_all(source) {
-        return false;
-    }
-    if redirect_of(rule).is_some() {
-        let leads_to_start_page = source.path.r#type == "Exact" && source.path.value == "/";
-        return !leads_to_start_page;
-    }
-    weighted_backends(rule).all(|(own, _)| find_backend(builder, route, &own.reference).is_err())
+    let is_whole_route = route.spec.rules.len() == 1 && is_catch_all(source);
+    let leads_to_start_page =
+        redirect_of(rule).is_some() && source.path.r#type == "Exact" && source.path.value == "/";
+    is_block(rule) || !(is_whole_route || leads_to_start_page || forwards(builder, route, rule))
 }
 
 /// Returns the matches that [block](blocks) requests. The rules with policies are left out, because all their requests are denied.
@@ -79,9 +84,12 @@ pub(super) fn can_be_widened(source: &Match) -> bool {
 impl BlockedPaths {
     pub fn group<'a>(sources: impl Iterator<Item = &'a Match>) -> Vec<Self> {
         let mut groups: Vec<Self> = Vec::new();
-        for (mut conditions, rank) in sources.filter_map(denied_match) {
-            let path =
-                BlockedPath { beginning: beginning_of(&conditions), rank, regex: take_path(&mut conditions) };
+        for mut conditions in sources.filter_map(denied_conditions) {
+            let path = match LiteralPath::of(&conditions) {
+                Some(literal) => BlockedPath::Literal(literal, Vec::new()),
+                None => BlockedPath::Regex(conditions.path_regex.take().unwrap_or_default()),
+            };
+            (conditions.path, conditions.path_prefix) = (None, None);
             match groups.iter_mut().find(|group| group.conditions == conditions) {
                 Some(group) => group.paths.push(path),
                 None => groups.push(Self { conditions, paths: vec![path] }),
@@ -89,7 +97,7 @@ impl BlockedPaths {
         }
         // Valid expressions can be too large together, or use the same name for a group.
         let separate = |group: Self| {
-            if group.to_match().path_regex.is_some_and(|regex| path_regex::check(&regex).is_ok()) {
+            if group.is_valid() {
                 return vec![group];
             }
             let single = |path| Self { conditions: group.conditions.clone(), paths: vec![path] };
@@ -98,63 +106,99 @@ impl BlockedPaths {
         groups.into_iter().flat_map(separate).collect()
     }
 
+    pub fn regex(&self) -> String {
+        let regex_of = |path: &BlockedPath| match path {
+            BlockedPath::Literal(literal, exceptions) => literal.regex_without(exceptions),
+            BlockedPath::Regex(regex) => format!("(?:{regex})"),
+        };
+        format!("(?:{})", Vec::from_iter(self.paths.iter().map(regex_of)).join("|"))
+    }
+
     pub fn to_match(&self) -> MatchSpec {
-        let regexes = Vec::from_iter(self.paths.iter().map(|path| path.regex.as_str()));
-        MatchSpec { path_regex: Some(format!("(?:{})", regexes.join("|"))), ..self.conditions.clone() }
+        MatchSpec { path_regex: Some(self.regex()), ..self.conditions.clone() }
     }
 
-    /// Returns the paths of `owner` that precede a match of the route `rival` on a listener that serves both routes for `host`.
-    pub fn preceding(
+    fn is_valid(&self) -> bool {
+        path_regex::check(&self.regex()).is_ok()
+    }
+
+    pub fn has_only_prefixes(&self) -> bool {
+        self.paths.iter().all(|path| matches!(path, BlockedPath::Literal(own, _) if own.is_prefix))
+    }
+
+    /// Returns whether some of the paths may be among those of `conditions`.
+    pub fn may_overlap(&self, conditions: &MatchSpec) -> bool {
+        let Some(other) = LiteralPath::of(conditions) else { return true };
+        self.paths.iter().any(|path| match path {
+            BlockedPath::Literal(own, exceptions) => {
+                other.contains(own)
+                    || own.contains(&other) && !exceptions.iter().any(|own| own.contains(&other))
+            }
+            BlockedPath::Regex(_) => true,
+        })
+    }
+
+    /// Returns the paths that `owner` receives at `host`, if the listener for `hostname` serves it beside the other `members`. Only literal
+    /// paths without conditions are considered, so the result may have more paths, but never fewer.
+    pub fn received_by<'a>(
         &self,
+        builder: &PartBuilder<'_>,
         owner: &Object<Route>,
-        (rival, conditions): (&Object<Route>, &MatchSpec),
-        host: &str,
-        merges_namespaces: bool,
+        members: impl Iterator<Item = &'a Object<Route>>,
+        (hostname, host): (&str, &str),
     ) -> Option<Self> {
-        let name_of = |route: &Object<Route>| {
-            route.spec.hostnames.iter().filter(|name| covers(name, host)).map(|name| specificity(name)).max()
+        let name_of = |route: &Object<Route>| match &route.spec.hostnames[..] {
+            [] => (hostname != host).then(|| specificity(hostname)),
+            names => names.iter().filter(|name| covers(name, host)).map(|name| specificity(name)).max(),
         };
-        let (own_name, rival_name) = (name_of(owner), name_of(rival));
-        if let Some((own, other)) = own_name.zip(rival_name).filter(|(own, other)| own != other) {
-            return (own > other).then(|| self.clone());
-        }
-        let is_foreign = !merges_namespaces && owner.namespace() != rival.namespace();
-        let is_older = owner.seniority() < rival.seniority();
-        let mut rival_rank = PathRank::value_in(conditions);
-        if conditions.path_regex.is_some() && is_foreign && is_older {
-            rival_rank = rival_rank.min(PathRank::of_beginning(&beginning_of(conditions)).value());
-        }
-        let precedes = |path: &&BlockedPath| {
-            let rank = match path.rank {
-                PathRank::Regex if is_foreign && !is_older => PathRank::of_beginning(&path.beginning),
-                rank => rank,
+        let members = members.filter(|route| route.spec.hostnames.is_empty() || name_of(route).is_some());
+        let rivals = members.flat_map(|route| {
+            forwarded_paths(builder, route).map(move |path| Rival { route, path, name: name_of(route) })
+        });
+        let own_name = name_of(owner);
+        let rivals = Vec::from_iter(rivals.filter(|rival| rival.name.is_none() || rival.name >= own_name));
+        let has_better_name = |rival: &Rival<'_>| own_name.is_some() && rival.name > own_name;
+        let wins_tie = |rival: &Rival<'_>| {
+            // Of two matches for `/`, the one whose route names the host wins.
+            let names_host = |name| rival.path.accepts_all() && name == Some(specificity(host));
+            let is_older = rival.route.seniority() < owner.seniority();
+            specificity_of(&self.conditions) == [0; 3]
+                && (names_host(rival.name), is_older) > (names_host(own_name), false)
+        };
+        let received = |path: &BlockedPath| {
+            let BlockedPath::Literal(own, _) = path else {
+                let is_hidden = rivals.iter().any(|rival| has_better_name(rival) && rival.path.accepts_all());
+                return (!is_hidden).then(|| path.clone());
             };
-            // Of two equal matches for `/`, the one whose route names the host wins.
-            let names_host = |name| rank.value() == 0 && name == Some(specificity(host));
-            // Within one route the order of the rules decides, which is not known here.
-            let wins_tie = is_older || owner.id == rival.id;
-            (rank.value(), specificity_of(&self.conditions), names_host(own_name), wins_tie)
-                > (rival_rank, specificity_of(conditions), names_host(rival_name), false)
+            let (wider, others): (Vec<_>, Vec<_>) = rivals.iter().partition(|rival| rival.path.contains(own));
+            if wider
+                .iter()
+                .any(|rival| has_better_name(rival) || own.contains(&rival.path) && wins_tie(rival))
+            {
+                return None;
+            }
+            let narrower = others.into_iter().filter(|rival| own.contains(&rival.path));
+            Some(BlockedPath::Literal(own.clone(), narrower.map(|rival| rival.path.clone()).collect()))
         };
-        let paths = Vec::from_iter(self.paths.iter().filter(precedes).cloned());
-        (!paths.is_empty()).then(|| Self { conditions: self.conditions.clone(), paths })
+        let paths = Vec::from_iter(self.paths.iter().filter_map(received));
+        let narrowed = (!paths.is_empty()).then(|| Self { conditions: self.conditions.clone(), paths })?;
+        Some(if narrowed.is_valid() { narrowed } else { self.clone() })
     }
 }
 
-fn denied_match(source: &Match) -> Option<(MatchSpec, PathRank)> {
-    let (conditions, rank) = translate_match(source).ok()?;
+/// Returns the literal paths whose requests `route` forwards without any further condition.
+fn forwarded_paths(builder: &PartBuilder<'_>, route: &Object<Route>) -> impl Iterator<Item = LiteralPath> {
+    let rules = route.spec.rules.iter().filter(|rule| forwards(builder, route, rule));
+    rules.flat_map(matches_of_rule).filter_map(|source| {
+        let (conditions, _) = translate_match(source).ok()?;
+        LiteralPath::of(&conditions).filter(|_| specificity_of(&conditions) == [0; 3])
+    })
+}
+
+fn denied_conditions(source: &Match) -> Option<MatchSpec> {
+    let (conditions, _) = translate_match(source).ok()?;
     if is_valid_match(&conditions) {
-        return Some((conditions, rank));
+        return Some(conditions);
     }
-    Some((widen(conditions), rank)).filter(|(wider, _)| can_be_widened(source) && is_valid_match(wider))
-}
-
-/// Removes the path from `conditions`, and returns it as an expression.
-fn take_path(conditions: &mut MatchSpec) -> String {
-    match (conditions.path.take(), conditions.path_prefix.take(), conditions.path_regex.take()) {
-        (Some(path), ..) => regex::escape(&path),
-        (_, Some(prefix), _) => format!("{}(?:/.*)?", regex::escape(&prefix)),
-        (.., Some(regex)) => format!("(?:{regex})"),
-        _ => "/.*".to_owned(),
-    }
+    Some(widen(conditions)).filter(|wider| can_be_widened(source) && is_valid_match(wider))
 }

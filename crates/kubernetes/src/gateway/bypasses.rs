@@ -2,21 +2,25 @@
 //!
 //! The Gateway API prescribes this precedence. The author of the protected route expects its protection on all hosts, however.
 
-use std::collections::{BTreeMap, HashMap};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, HashMap},
+};
 
 use gogate_config::path_regex;
 
 use super::{
     attachment::{Attachment, listeners_of},
+    blocks::{blocks, needs_denials},
     copies::ListenerIndex,
-    hostnames::{covers, intersect},
+    hostnames::{covers, intersect, is_wildcard},
     instance::GatewayInstance,
-    matches::specificity_of,
+    matches::{matches_of_rule, specificity_of, translate_match},
     precedence::PathRank,
-    rules::is_protected_rule,
-    shared_hosts::valid_matches,
+    rules::{has_policies, is_block},
 };
 use crate::{
+    part::PartBuilder,
     resources::{
         Kind, ObjectId,
         object::Object,
@@ -33,18 +37,32 @@ struct RoutePath<'a> {
     /// The path or prefix, or the texts with which the matches of an expression begin.
     texts: Vec<String>,
     has_conditions: bool,
+    /// Whether the match restricts or blocks its requests.
+    is_protected: bool,
+    /// Whether the match accepts every path.
+    is_default: bool,
 }
 
 impl<'a> RoutePath<'a> {
-    fn all_of(route: &'a Object<Route>) -> impl Iterator<Item = Self> {
-        route.spec.rules.iter().flat_map(move |rule| {
-            valid_matches(rule).map(move |(_, conditions, rank)| {
-                let has_conditions = specificity_of(&conditions) != [0; 3];
-                let literal = || vec![conditions.path.or(conditions.path_prefix).unwrap_or_default()];
-                let texts = conditions.path_regex.as_deref().map_or_else(literal, path_regex::beginnings);
-                Self { route, rule, rank, texts, has_conditions }
+    fn all_of(builder: &PartBuilder<'_>, route: &'a Object<Route>) -> Vec<Self> {
+        let sources =
+            route.spec.rules.iter().flat_map(|rule| matches_of_rule(rule).iter().map(move |own| (rule, own)));
+        let path_of = |(rule, source)| {
+            let (conditions, rank) = translate_match(source).ok()?;
+            let has_conditions = specificity_of(&conditions) != [0; 3];
+            let literal = || vec![conditions.path.or(conditions.path_prefix).unwrap_or_default()];
+            Some(Self {
+                route,
+                rule,
+                rank,
+                texts: conditions.path_regex.as_deref().map_or_else(literal, path_regex::beginnings),
+                has_conditions,
+                is_protected: has_policies(route, rule) || blocks(builder, route, rule, source),
+                is_default: rank.value() == 0
+                    || matches!(conditions.path_regex.as_deref(), Some("/.*" | ".*")),
             })
-        })
+        };
+        sources.filter_map(path_of).collect()
     }
 
     /// An expression is assumed to accept every path that has one of its beginnings.
@@ -56,12 +74,9 @@ impl<'a> RoutePath<'a> {
         })
     }
 
-    fn is_protected(&self) -> bool {
-        is_protected_rule(self.route, self.rule)
-    }
-
-    /// Returns whether this match forwards to the application of `guard`. A rule without backends guards its whole namespace.
-    fn reaches_application_of(&self, guard: &Self) -> bool {
+    /// Returns whether this match forwards to the application of `guard` without protection. A route that only blocks guards all
+    /// applications, and any other rule without backends those of its namespace.
+    fn exposes(&self, guard: &Self) -> bool {
         let services = |own: &Self| {
             let references = own.rule.backend_refs.iter().map(|backend| &backend.reference);
             Vec::from_iter(
@@ -69,14 +84,20 @@ impl<'a> RoutePath<'a> {
             )
         };
         let guarded = services(guard);
-        services(self).iter().any(|own| {
-            guarded.contains(own) || guarded.is_empty() && own.name.namespace == guard.route.namespace()
-        })
+        let is_guarded = |own: &ObjectId| {
+            if has_policies(guard.route, guard.rule) {
+                guarded.contains(own)
+            } else {
+                own.name.namespace == guard.route.namespace() || guard.route.spec.rules.iter().all(is_block)
+            }
+        };
+        !self.is_protected && services(self).iter().any(is_guarded)
     }
 }
 
 /// Returns at most one warning for each protected route. `attachments` has those of each of the `routes`.
 pub(super) fn warnings(
+    builder: &PartBuilder<'_>,
     routes: &[&Object<Route>],
     attachments: &[Vec<Attachment<'_>>],
     gateways: &[GatewayInstance<'_>],
@@ -86,45 +107,54 @@ pub(super) fn warnings(
         let route: &Object<Route> = route;
         intersect(&gateways[gateway].listeners[listener].spec.hostname, &route.spec.hostnames)
     };
-    let is_wildcard = |host: &str| host.is_empty() || host.starts_with('*');
-    let mut guards = HashMap::<_, Vec<_>>::new();
+    let mut guarding = HashMap::<_, Vec<_>>::new();
     for (route, attachments) in attached() {
-        if !route.spec.rules.iter().any(|rule| is_protected_rule(route, rule)) {
+        let names = &route.spec.hostnames;
+        let has_wildcard = names.is_empty() || names.iter().any(|name| is_wildcard(name));
+        let is_http = matches!(route.id.kind, Kind::HttpRoute | Kind::GrpcRoute);
+        if !(is_http && has_wildcard && needs_denials(builder, route)) {
             continue;
         }
         for listener in listeners_of(attachments) {
             for wildcard in hosts_of(route, listener).into_iter().filter(|host| is_wildcard(host)) {
-                // A protected `/` is a default, to which a named host is a deliberate exception.
-                let paths = RoutePath::all_of(route).filter(|own| own.is_protected() && !own.accepts("/"));
-                guards.entry(listener).or_default().extend(paths.map(|path| (wildcard, path)));
+                guarding.entry(listener).or_default().push((
+                    wildcard,
+                    route,
+                    RoutePath::all_of(builder, route),
+                ));
             }
         }
     }
-    if guards.values().all(Vec::is_empty) {
+    if guarding.is_empty() {
         return Vec::new();
     }
 
     let mut named = BTreeMap::<_, Vec<_>>::new();
     for (route, attachments) in attached().filter(|(route, _)| !route.spec.hostnames.is_empty()) {
-        for listener in listeners_of(attachments).filter(|listener| guards.contains_key(listener)) {
-            hosts_of(route, listener)
-                .into_iter()
-                .for_each(|host| named.entry((listener, host)).or_default().push(route));
+        for listener in listeners_of(attachments).filter(|listener| guarding.contains_key(listener)) {
+            for host in hosts_of(route, listener) {
+                named.entry((listener, host)).or_default().push(route);
+            }
         }
     }
     let mut messages = BTreeMap::new();
     for ((listener, host), routes) in named {
-        let paths = Vec::from_iter(routes.into_iter().flat_map(RoutePath::all_of));
-        for (wildcard, guard) in &guards[&listener] {
-            if *wildcard == host || !covers(wildcard, host) || messages.contains_key(&guard.route.id) {
+        let paths = LazyCell::new(|| {
+            Vec::from_iter(routes.iter().flat_map(|route| RoutePath::all_of(builder, route)))
+        });
+        for (wildcard, route, own_paths) in &guarding[&listener] {
+            if *wildcard == host || !covers(wildcard, host) || messages.contains_key(&route.id) {
                 continue;
             }
-            if let Some((open, path)) = find_bypass(guard, &paths) {
+            // A protected `/` is a default, to which a named host is a deliberate exception.
+            let mut guards = own_paths.iter().filter(|own| own.is_protected && !own.is_default);
+            if let Some(open) = guards.find_map(|guard| find_bypass(guard, own_paths, &paths)) {
                 let message = format!(
-                    "the route does not protect {host}{path}, because {} names that host; add the rule to a route that names {host}",
+                    "a rule that restricts or blocks requests does not apply to {host}, because {} names that host; add the rule to a \
+                     route that names {host}",
                     open.route.id
                 );
-                messages.insert(&guard.route.id, message);
+                messages.insert(&route.id, message);
             }
         }
     }
@@ -133,20 +163,27 @@ pub(super) fn warnings(
     messages.into_iter().map(warning).collect()
 }
 
-/// Returns an open match among the `paths` of one host that receives requests of `guard`, and the path of such a request.
+/// Returns an open match among the `paths` of one host that receives requests of `guard`. `siblings` has all matches of the guard's route.
 fn find_bypass<'s, 'a>(
-    guard: &'s RoutePath<'a>,
+    guard: &RoutePath<'a>,
+    siblings: &[RoutePath<'a>],
     paths: &'s [RoutePath<'a>],
-) -> Option<(&'s RoutePath<'a>, &'s str)> {
-    paths.iter().filter(|own| !own.is_protected() && own.reaches_application_of(guard)).find_map(|open| {
-        let is_closed = |path: &str| {
-            let mut closing = paths.iter().filter(|own| own.is_protected() && own.accepts(path));
-            closing.any(|own| {
-                own.rank.value() >= open.rank.value() && (guard.has_conditions || !own.has_conditions)
-            })
+) -> Option<&'s RoutePath<'a>> {
+    paths.iter().filter(|own| own.exposes(guard)).find(|open| {
+        let is_exception = |path: &str| {
+            siblings
+                .iter()
+                .any(|own| !own.is_protected && own.rank.value() > guard.rank.value() && own.accepts(path))
         };
-        let mut samples = guard.texts.iter().chain(&open.texts);
-        let path = samples.find(|path| guard.accepts(path) && open.accepts(path) && !is_closed(path))?;
-        Some((open, path.as_str()))
+        let is_closed = |path: &str| {
+            let preceding =
+                paths.iter().filter(|own| own.rank.value() >= open.rank.value() && own.accepts(path));
+            preceding.filter(|own| guard.has_conditions || !own.has_conditions).any(|own| !own.exposes(guard))
+        };
+        let mut samples =
+            guard.texts.iter().chain(&open.texts).flat_map(|text| [text.clone(), format!("{text}/~")]);
+        samples.any(|path| {
+            guard.accepts(&path) && open.accepts(&path) && !is_exception(&path) && !is_closed(&path)
+        })
     })
 }

@@ -8,6 +8,11 @@ pub(super) fn covers(outer: &str, inner: &str) -> bool {
         || outer.strip_prefix('*').is_some_and(|suffix| inner.ends_with(suffix))
 }
 
+/// Returns whether a name matches more than one host.
+pub(super) fn is_wildcard(name: &str) -> bool {
+    name.is_empty() || name.starts_with('*')
+}
+
 /// Returns `host` and every wider name that covers it, each wildcard without its asterisk.
 pub(super) fn covering_names(host: &str) -> impl Iterator<Item = &str> {
     let name = host.trim_start_matches('*');
@@ -29,5 +34,5 @@ pub(super) fn intersect<'a>(listener: &'a str, route: &'a [String]) -> Vec<&'a s
 /// Ranks names from least to most specific: the empty name, wildcards by length, and exact names.
 pub(super) fn specificity(host: &str) -> u64 {
     const LONGER_THAN_ANY_NAME: u64 = 256;
-    if host.is_empty() || host.starts_with('*') { host.len() as u64 } else { LONGER_THAN_ANY_NAME }
+    if is_wildcard(host) { host.len() as u64 } else { LONGER_THAN_ANY_NAME }
 }

@@ -1,7 +1,5 @@
 //! Expands an HTTPRoute or GRPCRoute into one gogate route for each combination of host and match.
 
-use std::rc::Rc;
-
 use gogate_config::spec::{MatchSpec, RouteSpec};
 
 use super::{
@@ -10,6 +8,7 @@ use super::{
     blocks::{BlockedPaths, blocking_matches, blocks, can_be_widened},
     denials::{Denial, DenialCause},
     exclusions::EXCLUSIONS_MAX,
+    hostnames::is_wildcard,
     listeners::ResolvedListener,
     matches::{covering_match, is_catch_all, matches_of_rule, translate_match, widen},
     named_hosts::{Contender, NamedHost, NamedHosts},
@@ -110,12 +109,13 @@ pub(super) fn deny_unserved_rules<'a>(
     let restricted = covering_match(with_policies.flat_map(matches_of_rule).filter(counts));
     let blocked = BlockedPaths::group(blocking_matches(builder, route).filter(counts));
     let matches = (restricted.into_iter().map(|own| (own, None)))
-        .chain(blocked.into_iter().map(|own| (own.to_match(), Some(Rc::new(own)))));
+        .chain(blocked.into_iter().map(|own| (own.to_match(), Some(own))));
     let label = format!("{}/unserved", route.id.name);
     let is_behind_named_routes = denied.cause == DenialCause::WiderHostBehindNamedRoutes;
     let mut hosts = port.route_hosts(denied.hostname, &route.spec.hostnames);
-    // The route is served under each host that it names below the absent listener's host name.
-    hosts.retain(|host| !is_behind_named_routes || route.spec.hostnames.iter().all(|own| own != host));
+    // The route is served under each exact host that it names below the absent listener's host name.
+    let is_served = |host: &str| !is_wildcard(host) && route.spec.hostnames.iter().any(|own| own == host);
+    hosts.retain(|host| !(is_behind_named_routes && is_served(host)));
     for (index, (conditions, blocked)) in matches.enumerate() {
         for host in &hosts {
             let name =

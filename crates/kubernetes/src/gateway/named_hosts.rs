@@ -94,8 +94,11 @@ impl NamedMatch<'_> {
     fn precedes(&self, other: &Contender<'_>, beginning: &str) -> bool {
         let is_foreign = !other.merges_namespaces && self.route.namespace() != other.route.namespace();
         let is_older = self.route.seniority() < other.route.seniority();
+        // An expression competes with the older routes of another namespace as a prefix with its literal beginning would.
         let own_rank = match self.rank {
-            PathRank::Regex if is_foreign && !is_older => PathRank::of_beginning(&self.beginning),
+            PathRank::Regex if is_foreign && !is_older => {
+                PathRank::Prefix(self.beginning.trim_end_matches('/').len())
+            }
             rank => rank,
         };
         let is_same_path = has_same_path(&self.conditions, other.conditions);

@@ -30,11 +30,6 @@ impl PathRank {
         }
     }
 
-    /// Returns the rank with which an expression that has this literal `beginning` competes with the older routes of another namespace.
-    pub fn of_beginning(beginning: &str) -> Self {
-        Self::Prefix(beginning.trim_end_matches('/').len())
-    }
-
     /// Returns the lowest rank that precedes this rank.
     pub fn raised(self) -> Self {
         Self::Prefix(self.value() as usize + 1)

@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 
 use crate::{
     harness::{Cluster, seeds},
-    listener_changes::{add_broken_set, add_route, cluster, protected_rule, rule, targets},
+    listener_changes::{
+        add_broken_set, add_route, cluster, listener, protected_rule, rule, set_listeners, targets,
+    },
 };
 
 /// Returns a rule for each way in which people block a path.
@@ -149,14 +151,15 @@ fn an_outage_takes_only_the_requests_that_the_working_listener_does_not_forward(
 #[test]
 fn many_unserved_blocks_of_several_teams_leave_the_other_hosts_of_a_wildcard_open() {
     let mut cluster = cluster_with_outage();
-    add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[rule("PathPrefix", "/")]);
+    add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[protected_rule("/")]);
+    add_route_to_both(&mut cluster, "blog/web", &["app.shop.test"], &[rule("PathPrefix", "/blog")]);
     for team in ["blue", "green"] {
         let rules = Vec::from_iter((0..40).map(|number| {
             json!({ "matches": [{ "path": { "value": "/admin" }, "queryParams": [{ "name": team, "value": number.to_string() }] }] })
         }));
         add_route(&mut cluster, &format!("{team}/guard"), "ListenerSet", &[], &rules);
     }
-    assert_eq!(targets(&cluster, ["www.shop.test/admin", "app.shop.test/"]), ["shop/open", "shop/open"]);
+    assert_eq!(targets(&cluster, ["www.shop.test/admin", "app.shop.test/blog"]), ["shop/open", "blog/web"]);
 }
 
 #[test]
@@ -258,5 +261,77 @@ fn every_kind_of_block_records_that_it_depends_on_the_permission_for_listener_se
     assert_ne!(policies_with(rule("PathPrefix", "/admin")), marker);
     for blocked in blocks("PathPrefix", "/admin") {
         assert_eq!(policies_with(blocked.clone()), marker, "{blocked}");
+    }
+}
+
+#[test]
+fn a_pending_listener_set_takes_no_request_from_a_live_route_that_its_own_rules_forward() {
+    let [.., redirect] = blocks("PathPrefix", "/");
+    let mut cluster = cluster_with_outage();
+    let rules =
+        [rule("PathPrefix", "/app"), rule("PathPrefix", "/a-b]/v1.0"), rule("Exact", "/ap"), redirect];
+    add_route(&mut cluster, "shop/app", "ListenerSet", &[], &rules);
+    for (expected, paths) in [
+        ("shop/open", ["/app", "/app/", "/app/x", "/ap", "/a-b]/v1.0/x"]),
+        ("500", ["/", "/a", "/apps", "/ap/", "/a-b]/v1x0"]),
+    ] {
+        let urls = paths.map(|path| format!("app.shop.test{path}"));
+        assert_eq!(targets(&cluster, urls.each_ref().map(String::as_str)), [expected; 5]);
+    }
+}
+
+#[test]
+fn only_the_expression_of_the_oldest_team_precedes_an_unserved_block() {
+    for (first, expected) in [("blog/first", "500"), ("shop/first", "shop/app")] {
+        let mut cluster = cluster();
+        add_broken_set(&mut cluster);
+        add_route(&mut cluster, first, "ListenerSet", &[], &[rule("PathPrefix", "/first")]);
+        add_route_to_both(
+            &mut cluster,
+            "shop/app",
+            &["app.shop.test"],
+            &[rule("RegularExpression", "/api/.*")],
+        );
+        add_route(&mut cluster, "blog/guard", "ListenerSet", &[], &blocks("PathPrefix", "/api/admin")[..1]);
+        let urls = ["app.shop.test/api/admin/a", "app.shop.test/api/a"];
+        assert_eq!(targets(&cluster, urls), [expected, "shop/app"], "during the outage");
+        cluster.tls_secret("shop/typo");
+        assert_eq!(targets(&cluster, urls), [expected, "shop/app"], "on the working listener");
+    }
+}
+
+#[test]
+fn the_outage_of_a_wildcard_listener_closes_the_hosts_that_only_the_wider_listener_names() {
+    let [block, ..] = blocks("PathPrefix", "/admin");
+    for guard in [block, protected_rule("/admin")] {
+        for (is_on_both, hostnames) in [(false, &[][..]), (true, &[]), (true, &["*.team.shop.test"])] {
+            let (mut cluster, mut own) = (cluster(), listener("team", "*.team.shop.test"));
+            own["tls"]["certificateRefs"][0]["name"] = json!("typo");
+            let spec = json!({ "parentRef": { "name": "edge" }, "listeners": [own] });
+            cluster.add(Kind::ListenerSet, "shop/edge", &json!({ "spec": spec }).to_string());
+            set_listeners(
+                &mut cluster,
+                &[listener("all", "*.shop.test"), listener("own", "own.team.shop.test")],
+            );
+            let (rules, open) = ([guard.clone()], [rule("PathPrefix", "/")]);
+            if is_on_both {
+                add_route_to_both(&mut cluster, "shop/guard", hostnames, &rules);
+            } else {
+                add_route(&mut cluster, "shop/guard", "ListenerSet", hostnames, &rules);
+            }
+            add_route(
+                &mut cluster,
+                "shop/old",
+                "Gateway",
+                &["old.team.shop.test", "own.team.shop.test"],
+                &open,
+            );
+            add_route_to_both(&mut cluster, "shop/member", &["member.team.shop.test"], &open);
+            let urls = ["old.team.shop.test/admin", "old.team.shop.test/", "member.team.shop.test/admin"];
+            assert_eq!(targets(&cluster, urls), ["500", "shop/old", "shop/member"], "{guard}, {is_on_both}");
+            if !is_on_both {
+                assert_eq!(targets(&cluster, ["own.team.shop.test/admin"]), ["shop/old"]);
+            }
+        }
     }
 }

@@ -17,13 +17,13 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, only_entry, rank_for_path, seeds};
 
-fn listener(name: &str, hostname: &str) -> Value {
+pub fn listener(name: &str, hostname: &str) -> Value {
     let tls = json!({ "certificateRefs": [{ "name": "tls" }] });
     let all = json!({ "namespaces": { "from": "All" } });
     json!({ "name": name, "protocol": "HTTPS", "port": 443, "hostname": hostname, "tls": tls, "allowedRoutes": all })
 }
 
-fn set_listeners(cluster: &mut Cluster, listeners: &[Value]) {
+pub fn set_listeners(cluster: &mut Cluster, listeners: &[Value]) {
     let sets = json!({ "namespaces": { "from": "All" } });
     let spec = json!({ "gatewayClassName": "gogate", "listeners": listeners, "allowedListeners": sets });
     cluster.add(Kind::Gateway, "shop/edge", &json!({ "spec": spec }).to_string());
@@ -61,16 +61,18 @@ pub fn targets<const N: usize>(cluster: &Cluster, urls: [&str; N]) -> [String; N
         let (host, path) = url.split_at(url.find('/').unwrap());
         let rank = |route: &Value| {
             let pattern = route["match"]["host"].as_str().unwrap_or_default();
-            let applies = pattern.is_empty()
-                || pattern == host
-                || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix));
+            let accepts = |pattern: &str| {
+                pattern.is_empty()
+                    || pattern == host
+                    || pattern.strip_prefix('*').is_some_and(|suffix| host.ends_with(suffix))
+            };
             let mut conditions = route["match"].clone();
             if let Some(exclusions) = conditions.get_mut("not").and_then(Value::as_array_mut) {
-                exclusions.retain(|own| own.get("host").is_none_or(|own| own == host));
+                exclusions.retain(|own| own["host"].as_str().is_none_or(accepts));
             }
             Some((
                 (pattern == host, pattern.len()),
-                rank_for_path(&conditions, path).filter(|_| applies)?,
+                rank_for_path(&conditions, path).filter(|_| accepts(pattern))?,
                 conditions["not"].is_array(),
             ))
         };
@@ -619,19 +621,23 @@ fn a_path_that_is_protected_for_all_hosts_reports_an_open_route_that_serves_it_i
         (rule("PathPrefix", "/"), rule("PathPrefix", "/admin"), protected_rule("/"));
     block["backendRefs"] = json!([]);
     expression["matches"] = rule("RegularExpression", "(?i)/(admin|internal)(/.*)?")["matches"].take();
-    let mut other_service = all.clone();
+    let (mut other_service, mut exact, mut missing) = (all.clone(), protected_rule("/admin"), block.clone());
+    exact["matches"][0]["path"]["type"] = json!("Exact");
+    missing["backendRefs"] = json!([{ "name": "blackhole", "port": 80 }]);
     other_service["backendRefs"][0] = json!({ "name": "old", "namespace": "blog", "port": 80 });
-    for guard in [protected_rule("/admin"), block.clone(), expression] {
+    for guard in [protected_rule("/admin"), block.clone(), missing, expression] {
         for hostnames in [&[][..], &["*.shop.test"]] {
             for (host, rules, events) in [
                 ("app.shop.test", vec![all.clone(), protected_rule("/billing")], 1),
                 ("app.shop.test", vec![rule("PathPrefix", "/admin/users")], 1),
                 ("app.shop.test", vec![all.clone(), guard.clone()], 0),
-                ("app.shop.test", vec![other_service.clone()], 0),
+                ("app.shop.test", vec![all.clone(), exact.clone()], 1),
+                ("app.shop.test", vec![other_service.clone()], usize::from(guard == block)),
                 ("app.shop.test", vec![rule("Exact", "/"), rule("PathPrefix", "/cart")], 0),
                 ("*.shop.test", vec![all.clone()], 0),
             ] {
                 let mut cluster = cluster();
+                cluster.grant("blog", "HTTPRoute", "Service");
                 add_route(&mut cluster, "shop/admin", "Gateway", hostnames, std::slice::from_ref(&guard));
                 add_route(&mut cluster, "shop/open", "Gateway", &[host], &rules);
                 let warnings = cluster.translate().feedback.warnings;
