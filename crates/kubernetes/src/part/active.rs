@@ -10,12 +10,13 @@ use std::{
 use gogate_config::spec::Credential;
 
 use super::{
+    limits::SECRETS_MAX,
     names::{entry_name, identifying_label, label_prefix_of, namespace_of_entry},
     output::Part,
     recent_entries::RecentEntries,
     served::ServedEntries,
 };
-use crate::resources::{Kind, ObjectId, QualifiedName, object::Owner};
+use crate::resources::{Kind, QualifiedName, object::Owner};
 
 /// The number of removed certificates, and that of removed CAs, that may return when the nodes' memory is full. They fit into the reserve of a small node.
 const REMOVED_SECRETS_MAX: usize = 100;
@@ -45,6 +46,13 @@ pub(crate) enum SecretRole {
     Addition,
 }
 
+/// A secret that the part has lost.
+#[derive(Clone)]
+pub(crate) struct Vacancy {
+    name: String,
+    user: Option<Arc<Owner>>,
+}
+
 /// The default describes a gateway of the newest release that has no document.
 #[derive(Default)]
 pub(crate) struct ActiveDocument {
@@ -62,8 +70,8 @@ pub(crate) struct ActiveDocument {
     pub other_secrets: BTreeSet<String>,
     /// The oldest user of each secret whose value the controller has stored.
     pub secret_users: HashMap<String, Option<Arc<Owner>>>,
-    /// The user of each of the latest secrets that the part has lost, until that object gains another one.
-    pub vacancies: VecDeque<Option<ObjectId>>,
+    /// The latest secrets that the part has lost without a successor, oldest first.
+    pub vacancies: VecDeque<Vacancy>,
     /// The stored CA certificates of each listener, server name and service, by its [`CaUser`].
     pub cas: HashMap<CaUser, String>,
     /// The latest entries that have lost their CA certificates, oldest first. The gateway cannot report them.
@@ -127,14 +135,17 @@ impl ActiveDocument {
 
     fn record_vacancies(&mut self, part: &Part) {
         let lost = self.secret_users.extract_if(|name, _| !part.uses_secret(name));
-        self.vacancies.extend(lost.map(|(_, user)| user.map(|own| own.id.clone())));
+        self.vacancies.extend(lost.map(|(name, user)| Vacancy { name, user }));
         for name in part.secrets.keys() {
-            if !self.secret_users.contains_key(name) {
-                take_one(&mut self.vacancies, &user_of(part, name));
-                self.secret_users.insert(name.clone(), part.secret_owners.get(name).cloned().flatten());
+            let user = part.secret_owners.get(name).cloned().flatten();
+            if let Some(known) = self.secret_users.get_mut(name) {
+                *known = user;
+            } else {
+                fill_vacancy(&mut self.vacancies, part, name);
+                self.secret_users.insert(name.clone(), user);
             }
         }
-        self.vacancies.drain(..self.vacancies.len().saturating_sub(REMOVED_SECRETS_MAX));
+        self.vacancies.drain(..self.vacancies.len().saturating_sub(SECRETS_MAX));
     }
 
     /// Returns the role of each of the `new` secrets of `part`. A namespace may add one secret for each that it stops using, because tools
@@ -156,10 +167,10 @@ impl ActiveDocument {
             let (namespace, replaced_ca) = (namespace_of_entry(name), self.replaced_cas.get(name));
             if [&self.key_pairs, &self.other_secrets].into_iter().any(|names| has_version_of(names, name))
                 || replaced_ca.is_some_and(|old| self.other_secrets.contains(old))
-                || take_one(&mut leaving, &namespace)
+                || take_first(&mut leaving, |own: &&str| *own == namespace)
             {
                 SecretRole::Renewal
-            } else if take_one(&mut vacancies, &user_of(part, name)) || replaced_ca.is_some() {
+            } else if fill_vacancy(&mut vacancies, part, name) || replaced_ca.is_some() {
                 SecretRole::Return
             } else {
                 SecretRole::Addition
@@ -258,13 +269,22 @@ fn cas(part: &Part) -> impl Iterator<Item = (CaUser, &String)> {
     of_listeners.chain(of_services)
 }
 
-fn user_of(part: &Part, secret: &str) -> Option<ObjectId> {
-    part.secret_owners.get(secret)?.as_ref().map(|owner| owner.id.clone())
+/// Removes the vacancy that the secret `name` fills, and returns whether there was one. That is the vacancy of the same Secret, or else one
+/// that the same object had in the same namespace.
+fn fill_vacancy(vacancies: &mut VecDeque<Vacancy>, part: &Part, name: &str) -> bool {
+    let user = part.secret_owners.get(name).and_then(Option::as_ref).map(|owner| &owner.id);
+    let has_same_user = |own: &Vacancy| {
+        own.user.as_ref().map(|owner| &owner.id) == user
+            && namespace_of_entry(&own.name) == namespace_of_entry(name)
+    };
+    label_prefix_of(name)
+        .is_some_and(|label| take_first(vacancies, |own| label_prefix_of(&own.name) == Some(label)))
+        || take_first(vacancies, has_same_user)
 }
 
-/// Removes one occurrence of `item`, and returns whether there was one.
-fn take_one<T: PartialEq>(items: &mut VecDeque<T>, item: &T) -> bool {
-    items.iter().position(|own| own == item).and_then(|index| items.remove(index)).is_some()
+/// Removes the first item that `is_wanted` accepts, and returns whether there was one.
+fn take_first<T>(items: &mut VecDeque<T>, is_wanted: impl Fn(&T) -> bool) -> bool {
+    items.iter().position(is_wanted).and_then(|index| items.remove(index)).is_some()
 }
 
 fn stored_name(credential: &Credential) -> Option<&String> {

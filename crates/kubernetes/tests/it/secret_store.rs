@@ -447,6 +447,7 @@ fn a_waiting_secret_does_not_take_the_place_of_one_that_returns() {
     servers.wait_until(|state| has_event(state, 0, "no space"));
     servers.update(|state| {
         state.objects.get_mut("secrets").unwrap().push(removed);
+        state.objects.get_mut("ingresses").unwrap()[1]["metadata"]["name"] = json!("renamed");
         state.watch_generation += 1;
     });
     servers.wait_until(is_served);
