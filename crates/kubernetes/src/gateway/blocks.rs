@@ -15,6 +15,7 @@ use super::{
 use crate::{
     part::{PartBuilder, values::is_valid_match},
     resources::{
+        Kind, QualifiedName,
         object::Object,
         routes::{Match, Route, Rule},
     },
@@ -36,12 +37,16 @@ enum BlockedPath {
     Regex(String),
 }
 
-/// A match of a forwarding rule that has a literal path and no other condition.
-struct Rival<'a> {
-    route: &'a Object<Route>,
+/// A match of a forwarding rule that may precede a block on their listener. It has a literal path and no other condition.
+pub(super) struct Rival<'a> {
+    pub route: &'a Object<Route>,
+    /// The Services that receive its requests without any policy.
+    pub open_services: Vec<QualifiedName>,
     path: LiteralPath,
-    /// The specificity of the name by which the route selects the host, or `None` if it competes by its paths alone.
-    name: Option<u64>,
+    /// Whether its route names the host more specifically, so that it precedes the block whatever the paths.
+    has_better_name: bool,
+    /// Whether it precedes a block of the same path.
+    wins_tie: bool,
 }
 
 /// Returns whether a rule sends at least some of its requests to a Service.
@@ -126,70 +131,88 @@ impl BlockedPaths {
         self.paths.iter().all(|path| matches!(path, BlockedPath::Literal(own, _) if own.is_prefix))
     }
 
-    /// Returns whether some of the paths may be among those of `conditions`.
-    pub fn may_overlap(&self, conditions: &MatchSpec) -> bool {
-        let Some(other) = LiteralPath::of(conditions) else { return true };
-        self.paths.iter().any(|path| match path {
-            BlockedPath::Literal(own, exceptions) => {
-                other.contains(own)
-                    || own.contains(&other) && !exceptions.iter().any(|own| own.contains(&other))
-            }
-            BlockedPath::Regex(_) => true,
-        })
-    }
-
-    /// Returns the paths that `owner` receives at `host`, if the listener for `hostname` serves it beside the other `members`. Only literal
-    /// paths without conditions are considered, so the result may have more paths, but never fewer.
-    pub fn received_by<'a>(
+    /// Returns the matches of the `members` of the listener for `hostname` that compete with these paths of `owner` at `host`.
+    pub fn rivals<'a>(
         &self,
         builder: &PartBuilder<'_>,
         owner: &Object<Route>,
         members: impl Iterator<Item = &'a Object<Route>>,
         (hostname, host): (&str, &str),
-    ) -> Option<Self> {
+    ) -> Vec<Rival<'a>> {
+        // A route without host names competes by its paths alone, if the host is that of its listener.
         let name_of = |route: &Object<Route>| match &route.spec.hostnames[..] {
             [] => (hostname != host).then(|| specificity(hostname)),
             names => names.iter().filter(|name| covers(name, host)).map(|name| specificity(name)).max(),
         };
-        let members = members.filter(|route| route.spec.hostnames.is_empty() || name_of(route).is_some());
-        let rivals = members.flat_map(|route| {
-            forwarded_paths(builder, route).map(move |path| Rival { route, path, name: name_of(route) })
-        });
-        let own_name = name_of(owner);
-        let rivals = Vec::from_iter(rivals.filter(|rival| rival.name.is_none() || rival.name >= own_name));
-        let has_better_name = |rival: &Rival<'_>| own_name.is_some() && rival.name > own_name;
-        let wins_tie = |rival: &Rival<'_>| {
-            // Of two matches for `/`, the one whose route names the host wins.
-            let names_host = |name| rival.path.accepts_all() && name == Some(specificity(host));
-            let is_older = rival.route.seniority() < owner.seniority();
-            specificity_of(&self.conditions) == [0; 3]
-                && (names_host(rival.name), is_older) > (names_host(own_name), false)
-        };
-        let received = |path: &BlockedPath| {
+        let (own_name, mut rivals) = (name_of(owner), Vec::new());
+        for route in members {
+            let name = name_of(route);
+            if name.map_or(!route.spec.hostnames.is_empty(), |_| name < own_name) {
+                continue;
+            }
+            for rule in route.spec.rules.iter().filter(|rule| forwards(builder, route, rule)) {
+                let open = weighted_backends(rule).filter(|_| !has_policies(route, rule));
+                let open = open.filter_map(|(own, _)| own.reference.target(Kind::Service, route.namespace()));
+                let open_services = Vec::from_iter(open.map(|service| service.name));
+                rivals.extend(literal_paths(rule).map(|path| {
+                    // Of two matches for `/`, the one whose route names the host wins.
+                    let names_host = |name| path.accepts_all() && name == Some(specificity(host));
+                    let is_older = route.seniority() < owner.seniority();
+                    Rival {
+                        route,
+                        open_services: open_services.clone(),
+                        has_better_name: own_name.is_some() && name > own_name,
+                        wins_tie: specificity_of(&self.conditions) == [0; 3]
+                            && (names_host(name), is_older) > (names_host(own_name), false),
+                        path,
+                    }
+                }));
+            }
+        }
+        rivals
+    }
+
+    /// Returns the paths that remain beside the `rivals`, or `None` if none of them can be `within` the given ones.
+    pub fn without(&self, rivals: &[&Rival<'_>], within: Option<&LiteralPath>) -> Option<Self> {
+        let overlaps =
+            |path: &LiteralPath| within.is_none_or(|other| other.contains(path) || path.contains(other));
+        let remainder = |path: &BlockedPath| {
             let BlockedPath::Literal(own, _) = path else {
-                let is_hidden = rivals.iter().any(|rival| has_better_name(rival) && rival.path.accepts_all());
+                let is_hidden = rivals.iter().any(|rival| rival.has_better_name && rival.path.accepts_all());
                 return (!is_hidden).then(|| path.clone());
             };
-            let (wider, others): (Vec<_>, Vec<_>) = rivals.iter().partition(|rival| rival.path.contains(own));
-            if wider
-                .iter()
-                .any(|rival| has_better_name(rival) || own.contains(&rival.path) && wins_tie(rival))
-            {
-                return None;
-            }
-            let narrower = others.into_iter().filter(|rival| own.contains(&rival.path));
-            Some(BlockedPath::Literal(own.clone(), narrower.map(|rival| rival.path.clone()).collect()))
+            let preceding =
+                rivals.iter().filter(|rival| match (rival.path.contains(own), own.contains(&rival.path)) {
+                    (true, is_equal) => rival.has_better_name || is_equal && rival.wins_tie,
+                    (false, is_narrower) => is_narrower,
+                });
+            let exceptions = Vec::from_iter(preceding.map(|rival| rival.path.clone()).filter(overlaps));
+            let is_excepted = |path| exceptions.iter().any(|exception| exception.contains(path));
+            let remains = overlaps(own) && !is_excepted(own) && !within.is_some_and(is_excepted);
+            remains.then(|| BlockedPath::Literal(own.clone(), exceptions))
         };
-        let paths = Vec::from_iter(self.paths.iter().filter_map(received));
-        let narrowed = (!paths.is_empty()).then(|| Self { conditions: self.conditions.clone(), paths })?;
-        Some(if narrowed.is_valid() { narrowed } else { self.clone() })
+        let paths = Vec::from_iter(self.paths.iter().filter_map(remainder));
+        let mut narrowed =
+            (!paths.is_empty()).then(|| Self { conditions: self.conditions.clone(), paths })?;
+        while !narrowed.is_valid() && narrowed.drop_longest_exceptions() {}
+        Some(narrowed)
+    }
+
+    /// Makes the expression smaller by blocking more. Returns `false` if there was no exception.
+    fn drop_longest_exceptions(&mut self) -> bool {
+        self.paths.iter_mut().fold(false, |has_dropped, path| {
+            let BlockedPath::Literal(_, exceptions) = path else { return has_dropped };
+            let count = exceptions.len();
+            exceptions.sort_by_key(|exception| exception.text.len());
+            exceptions.truncate(count * 3 / 4);
+            has_dropped || count > 0
+        })
     }
 }
 
-/// Returns the literal paths whose requests `route` forwards without any further condition.
-fn forwarded_paths(builder: &PartBuilder<'_>, route: &Object<Route>) -> impl Iterator<Item = LiteralPath> {
-    let rules = route.spec.rules.iter().filter(|rule| forwards(builder, route, rule));
-    rules.flat_map(matches_of_rule).filter_map(|source| {
+/// Returns the literal paths that a rule matches without any further condition.
+fn literal_paths(rule: &Rule) -> impl Iterator<Item = LiteralPath> {
+    matches_of_rule(rule).iter().filter_map(|source| {
         let (conditions, _) = translate_match(source).ok()?;
         LiteralPath::of(&conditions).filter(|_| specificity_of(&conditions) == [0; 3])
     })

@@ -36,6 +36,7 @@ struct RoutePath<'a> {
     rank: PathRank,
     /// The path or prefix, or the texts with which the matches of an expression begin.
     texts: Vec<String>,
+    regex: Option<String>,
     has_conditions: bool,
     /// Whether the match restricts or blocks its requests.
     is_protected: bool,
@@ -56,6 +57,7 @@ impl<'a> RoutePath<'a> {
                 rule,
                 rank,
                 texts: conditions.path_regex.as_deref().map_or_else(literal, path_regex::beginnings),
+                regex: conditions.path_regex.clone(),
                 has_conditions,
                 is_protected: has_policies(route, rule) || blocks(builder, route, rule, source),
                 is_default: rank.value() == 0
@@ -72,6 +74,14 @@ impl<'a> RoutePath<'a> {
             PathRank::Prefix(_) => rest.is_empty() || rest.starts_with('/'),
             PathRank::Regex => true,
         })
+    }
+
+    /// An expression without a literal beginning, such as that for a file extension, counts only if `guard` has the same one.
+    fn probably_accepts(&self, path: &str, guard: &Self) -> bool {
+        self.accepts(path)
+            && (self.regex.is_none()
+                || self.regex == guard.regex
+                || self.texts.iter().all(|text| text.len() > 1))
     }
 
     /// Returns whether this match forwards to the application of `guard` without protection. A route that only blocks guards all
@@ -171,13 +181,16 @@ fn find_bypass<'s, 'a>(
 ) -> Option<&'s RoutePath<'a>> {
     paths.iter().filter(|own| own.exposes(guard)).find(|open| {
         let is_exception = |path: &str| {
-            siblings
-                .iter()
-                .any(|own| !own.is_protected && own.rank.value() > guard.rank.value() && own.accepts(path))
+            siblings.iter().any(|own| {
+                !own.is_protected
+                    && own.rank.value() > guard.rank.value()
+                    && own.probably_accepts(path, guard)
+            })
         };
         let is_closed = |path: &str| {
-            let preceding =
-                paths.iter().filter(|own| own.rank.value() >= open.rank.value() && own.accepts(path));
+            let preceding = paths
+                .iter()
+                .filter(|own| own.rank.value() >= open.rank.value() && own.probably_accepts(path, guard));
             preceding.filter(|own| guard.has_conditions || !own.has_conditions).any(|own| !own.exposes(guard))
         };
         let mut samples =

@@ -10,14 +10,15 @@ use std::{
     sync::Arc,
 };
 
-use gogate_config::spec::{ExclusionSpec, RouteSpec};
+use gogate_config::spec::{ExclusionSpec, MatchSpec, RouteSpec};
 
 use super::{
-    blocks::BlockedPaths,
+    blocks::{BlockedPaths, Rival},
     denials::{Denial, DenialCause, denying, host_of, listener_of},
     exclusions::{EXCLUSIONS_MAX, exclusion_of},
     hostnames::{covering_names, covers, is_wildcard},
     matches::beginning_of,
+    path_sets::LiteralPath,
     precedence::PathRank,
     references::resolve,
     rules::{has_policies, is_block},
@@ -41,14 +42,12 @@ type Members<'a> = BTreeMap<&'a ObjectId, &'a Object<Route>>;
 /// The members of each listener, by the name of the gogate listener and the listener's host name.
 pub(super) type ListenerMembers<'a> = HashMap<(&'a str, &'a str), Members<'a>>;
 
-/// A denial after the other routes of its listener have been considered.
+/// A denial with the other routes of its listener.
 struct Applied<'a> {
     denial: &'a Denial,
     owner: &'a Object<Route>,
     members: Option<&'a Members<'a>>,
-    /// The paths that the blocking rules would receive on a working listener.
-    blocked: Option<BlockedPaths>,
-    response: RouteSpec,
+    rivals: Vec<Rival<'a>>,
 }
 
 /// The routes of one gogate listener that a denial concerns.
@@ -71,30 +70,51 @@ enum Hosts<'a> {
 type DenialsByPlace<'a> = HashMap<Place<'a>, Vec<(Rc<Applied<'a>>, Option<&'a Selector>)>>;
 
 impl<'a> Applied<'a> {
-    /// Returns `None` if other rules would receive all requests of the denial.
     fn new(
         builder: &PartBuilder<'_>,
         owner: &'a Object<Route>,
         denial: &'a Denial,
         members: &'a ListenerMembers<'a>,
-    ) -> Option<Self> {
-        let mut response = denial.response.clone();
+    ) -> Self {
         let members = members.get(&(listener_of(&denial.response), &*denial.listener_hostname));
-        let mut blocked = None;
-        if let Some((paths, conditions)) = denial.blocked.as_ref().zip(response.r#match.as_mut()) {
-            let rivals = members.into_iter().flat_map(BTreeMap::values).copied();
+        let rivals = denial.blocked.as_ref().map(|paths| {
             let hosts = (&*denial.listener_hostname, host_of(&denial.response));
-            conditions.path_regex =
-                Some(blocked.insert(paths.received_by(builder, owner, rivals, hosts)?).regex());
-        }
-        Some(Self { denial, owner, members, blocked, response })
+            paths.rivals(builder, owner, members.into_iter().flat_map(BTreeMap::values).copied(), hosts)
+        });
+        Self { denial, owner, members, rivals: rivals.unwrap_or_default() }
     }
 
-    /// Returns whether the denial takes requests from `route`, which it concerns as one of the routes for `hosts`.
-    fn takes_from(&self, route: &OwnedRoute, hosts: Hosts<'_>, all_members: &ListenerMembers<'_>) -> bool {
-        let Self { denial, members, blocked, .. } = self;
+    /// Returns the denied requests without those of the rivals that `counts` accepts, or `None` if there are none `within` a path.
+    fn conditions(
+        &self,
+        counts: impl Fn(&&Rival<'a>) -> bool,
+        within: Option<&LiteralPath>,
+    ) -> Option<MatchSpec> {
+        let mut conditions = self.denial.response.r#match.clone()?;
+        if let Some(blocked) = &self.denial.blocked {
+            let rivals = Vec::from_iter(self.rivals.iter().filter(counts));
+            conditions.path_regex = Some(blocked.without(&rivals, within)?.regex());
+        }
+        Some(conditions)
+    }
+
+    /// Returns the requests that the denial takes from `route`. The route keeps those that a working listener would give to the same
+    /// object, or would forward to the same Service without any policy.
+    fn exclusion(&self, builder: &PartBuilder<'_>, route: &OwnedRoute) -> Option<ExclusionSpec> {
+        let counts = |rival: &&Rival<'_>| {
+            route.owner.as_ref().is_some_and(|owner| owner.id == rival.route.id)
+                || builder.services_of(&route.spec).any(|service| rival.open_services.contains(service))
+        };
+        let conditions =
+            self.conditions(counts, route.spec.r#match.as_ref().and_then(LiteralPath::of).as_ref())?;
+        Some(ExclusionSpec { host: conditions.host.clone(), ..exclusion_of(&conditions) })
+    }
+
+    /// Returns whether the denial leaves `route` alone, although it concerns the routes for `hosts`.
+    fn spares(&self, route: &OwnedRoute, hosts: Hosts<'_>, all_members: &ListenerMembers<'_>) -> bool {
+        let Self { denial, members, .. } = self;
         let member = members.zip(route.owner.as_ref()).and_then(|(all, own)| all.get(&own.id));
-        let is_spared = match hosts {
+        match hosts {
             Hosts::Equal(_) => member.is_some_and(|member| {
                 denial.cause == DenialCause::WiderHostBehindNamedRoutes
                     || self.follows_expression(member, &route.spec)
@@ -103,9 +123,7 @@ impl<'a> Applied<'a> {
             Hosts::Below(_) => {
                 member.is_some() || has_narrower_listener(all_members, &denial.listener_hostname, &route.spec)
             }
-        };
-        let conditions = route.spec.r#match.as_ref();
-        !is_spared && blocked.as_ref().zip(conditions).is_none_or(|(paths, own)| paths.may_overlap(own))
+        }
     }
 
     /// Returns whether `route` has an expression that would precede all blocked paths. That is certain only for prefixes, and only if
@@ -118,14 +136,9 @@ impl<'a> Applied<'a> {
             .r#match
             .as_ref()
             .is_some_and(|own| own.path_regex.is_some() && PathRank::value_in(own) >= PathRank::Regex.value())
-            && self.blocked.as_ref().is_some_and(BlockedPaths::has_only_prefixes)
-            && member.spec.hostnames.iter().any(|name| name == host_of(&self.response))
+            && self.denial.blocked.as_ref().is_some_and(BlockedPaths::has_only_prefixes)
+            && member.spec.hostnames.iter().any(|name| name == host_of(&self.denial.response))
             && !self.members.into_iter().flat_map(BTreeMap::values).any(is_older_neighbour)
-    }
-
-    fn exclusion(&self) -> Option<ExclusionSpec> {
-        let conditions = self.response.r#match.as_ref()?;
-        Some(ExclusionSpec { host: conditions.host.clone(), ..exclusion_of(conditions) })
     }
 }
 
@@ -151,11 +164,11 @@ pub(super) fn apply(
     for (index, route) in routes.iter().enumerate().filter(|(_, own)| own.spec.respond.is_none()) {
         let mut conditions = route.spec.r#match.clone().unwrap_or_default();
         let beginning = beginning_of(&conditions);
-        let reaching = reaching_denials(builder, &by_place, members, route, &beginning);
+        let (reaching, exclusions) = reaching_denials(builder, &by_place, members, route, &beginning);
         if reaching.is_empty() {
             continue;
         }
-        conditions.not.extend(reaching.iter().filter_map(|own| own.exclusion()));
+        conditions.not.extend(exclusions);
         let is_excessive = conditions.not.len() > EXCLUSIONS_MAX;
         if let Some(owner) = &route.owner {
             let cause = reaching.iter().find(|own| is_excessive || own.owner.id != owner.id);
@@ -187,6 +200,8 @@ fn assign<'a, 'b: 'a>(
             .or_default()
             .insert(namespace);
     }
+    let served: HashSet<_> =
+        routes.iter().filter_map(|own| Some((listener_of(&own.spec), &own.owner.as_ref()?.id))).collect();
     let mut outage_counts = HashMap::<_, usize>::new();
     for (owner, denial) in denials.iter().filter(|(_, denial)| denial.cause == DenialCause::ListenerOutage) {
         let own = denial.blocked.is_none().then_some(Some(owner.namespace()));
@@ -196,7 +211,7 @@ fn assign<'a, 'b: 'a>(
     }
     let mut by_place = DenialsByPlace::new();
     for &(owner, denial @ Denial { response, cause, blocked, .. }) in denials {
-        let Some(applied) = Applied::new(builder, owner, denial, members).map(Rc::new) else { continue };
+        let applied = Rc::new(Applied::new(builder, owner, denial, members));
         let (listener, host) = (listener_of(response), host_of(response));
         // Merged namespaces share the hosts of their listeners, but a route whose listener is absent has no part in those.
         let namespace =
@@ -219,8 +234,13 @@ fn assign<'a, 'b: 'a>(
             | DenialCause::WiderHostBehindNamedRoutes => false,
         };
         builder.set_owner(owner);
+        // A rival that is served receives its own requests.
+        let is_served = |rival: &&Rival<'_>| served.contains(&(listener, &rival.route.id));
         let is_added = denies_all_namespaces
-            && matches!(builder.add_route(applied.response.clone()), Ok(RouteOutcome::Added));
+            && applied.conditions(is_served, None).is_some_and(|conditions| {
+                let route = RouteSpec { r#match: Some(conditions), ..response.clone() };
+                matches!(builder.add_route(route), Ok(RouteOutcome::Added))
+            });
         let equal_count = match cause {
             _ if is_added => 0,
             DenialCause::WiderHost | DenialCause::WiderHostBehindNamedRoutes => 1,
@@ -259,14 +279,14 @@ fn other_teams<'a>(
         .collect()
 }
 
-/// Returns the denials that take requests from `route`. The search ends beyond the limit of exclusions.
+/// Returns the denials that take requests from `route`, and an exclusion for each. The search ends beyond the limit of exclusions.
 fn reaching_denials<'s, 'a>(
     builder: &PartBuilder<'_>,
     by_place: &'s DenialsByPlace<'a>,
     members: &ListenerMembers<'_>,
     route: &'a OwnedRoute,
     beginning: &str,
-) -> Vec<&'s Applied<'a>> {
+) -> (Vec<&'s Applied<'a>>, Vec<ExclusionSpec>) {
     let (listener, related) =
         (listener_of(&route.spec), BTreeSet::from_iter(namespaces_of(route).map(Some).chain([None])));
     let may_reach = |selector| {
@@ -287,12 +307,12 @@ fn reaching_denials<'s, 'a>(
         .filter(|(own, selector, hosts)| {
             selector.is_none_or(may_reach)
                 && own.denial.reaches(&route.spec, beginning)
-                && own.takes_from(route, *hosts, members)
+                && !own.spares(route, *hosts, members)
                 && names.insert(&own.denial.response.name)
         })
-        .map(|(own, ..)| own)
+        .filter_map(|(own, ..)| Some((own, own.exclusion(builder, route)?)))
         .take(EXCLUSIONS_MAX + 1)
-        .collect()
+        .unzip()
 }
 
 /// Returns the namespace and the selector of each Service that the rules of `route` with policies guard. A rule that blocks requests has no

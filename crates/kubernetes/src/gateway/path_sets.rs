@@ -7,7 +7,7 @@ use gogate_config::spec::MatchSpec;
 /// An exact path, or a prefix without its trailing slash.
 #[derive(Clone)]
 pub(super) struct LiteralPath {
-    text: String,
+    pub text: String,
     pub is_prefix: bool,
 }
 

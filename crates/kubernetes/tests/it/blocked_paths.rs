@@ -335,3 +335,40 @@ fn the_outage_of_a_wildcard_listener_closes_the_hosts_that_only_the_wider_listen
         }
     }
 }
+
+#[test]
+fn a_rule_with_a_policy_or_another_service_makes_no_exception_to_an_unserved_block() {
+    let [block, ..] = blocks("PathPrefix", "/admin");
+    for path in ["/admin", "/admin/users"] {
+        for (name, rival) in [
+            ("blog/rival", protected_rule(path)),
+            ("blog/rival", rule("PathPrefix", path)),
+            ("shop/rival", protected_rule(path)),
+        ] {
+            let mut cluster = cluster_with_outage();
+            add_route(&mut cluster, name, "ListenerSet", &[], std::slice::from_ref(&rival));
+            add_route(&mut cluster, "shop/guard", "ListenerSet", &[], std::slice::from_ref(&block));
+            assert_eq!(targets(&cluster, ["app.shop.test/admin/users"]), ["500"], "{name}: {rival}");
+        }
+    }
+}
+
+#[test]
+fn long_or_many_paths_beside_a_default_block_leave_the_other_paths_open() {
+    let long = format!("/.well-known/acme-challenge/{}", "a".repeat(200));
+    let paths = (0..60).map(|number| format!("/{number}/users-service/v1")).chain([long, "/app".to_owned()]);
+    let rules = Vec::from_iter(paths.map(|path| rule("PathPrefix", &path)));
+    for is_on_both in [false, true] {
+        let mut cluster = cluster_with_outage();
+        add_route(&mut cluster, "blog/guard", "ListenerSet", &[], &blocks("PathPrefix", "/")[..1]);
+        let urls = ["app.shop.test/app", "app.shop.test/other"];
+        if is_on_both {
+            add_route_to_both(&mut cluster, "shop/app", &["app.shop.test"], &rules);
+            assert_eq!(targets(&cluster, urls), ["shop/app", "500"]);
+            assert_eq!(targets(&cluster, ["app.shop.test/59/users-service/v1"]), ["shop/app"]);
+        } else {
+            add_route(&mut cluster, "shop/app", "ListenerSet", &[], &rules);
+            assert_eq!(targets(&cluster, urls), ["shop/open", "500"]);
+        }
+    }
+}

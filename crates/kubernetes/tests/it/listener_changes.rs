@@ -622,6 +622,7 @@ fn a_path_that_is_protected_for_all_hosts_reports_an_open_route_that_serves_it_i
     block["backendRefs"] = json!([]);
     expression["matches"] = rule("RegularExpression", "(?i)/(admin|internal)(/.*)?")["matches"].take();
     let (mut other_service, mut exact, mut missing) = (all.clone(), protected_rule("/admin"), block.clone());
+    let dot_files = json!({ "matches": rule("RegularExpression", r".*\.env")["matches"] });
     exact["matches"][0]["path"]["type"] = json!("Exact");
     missing["backendRefs"] = json!([{ "name": "blackhole", "port": 80 }]);
     other_service["backendRefs"][0] = json!({ "name": "old", "namespace": "blog", "port": 80 });
@@ -632,6 +633,7 @@ fn a_path_that_is_protected_for_all_hosts_reports_an_open_route_that_serves_it_i
                 ("app.shop.test", vec![rule("PathPrefix", "/admin/users")], 1),
                 ("app.shop.test", vec![all.clone(), guard.clone()], 0),
                 ("app.shop.test", vec![all.clone(), exact.clone()], 1),
+                ("app.shop.test", vec![all.clone(), dot_files.clone()], 1),
                 ("app.shop.test", vec![other_service.clone()], usize::from(guard == block)),
                 ("app.shop.test", vec![rule("Exact", "/"), rule("PathPrefix", "/cart")], 0),
                 ("*.shop.test", vec![all.clone()], 0),
