@@ -51,6 +51,8 @@ pub(crate) enum SecretRole {
 pub(crate) struct Vacancy {
     name: String,
     user: Option<Arc<Owner>>,
+    /// Whether the user has got another secret instead. The lost one may still return, because the other may be an unrelated addition.
+    has_substitute: bool,
 }
 
 /// The default describes a gateway of the newest release that has no document.
@@ -135,7 +137,7 @@ impl ActiveDocument {
 
     fn record_vacancies(&mut self, part: &Part) {
         let lost = self.secret_users.extract_if(|name, _| !part.uses_secret(name));
-        self.vacancies.extend(lost.map(|(name, user)| Vacancy { name, user }));
+        self.vacancies.extend(lost.map(|(name, user)| Vacancy { name, user, has_substitute: false }));
         for name in part.secrets.keys() {
             let user = part.secret_owners.get(name).cloned().flatten();
             if let Some(known) = self.secret_users.get_mut(name) {
@@ -269,17 +271,20 @@ fn cas(part: &Part) -> impl Iterator<Item = (CaUser, &String)> {
     of_listeners.chain(of_services)
 }
 
-/// Removes the vacancy that the secret `name` fills, and returns whether there was one. That is the vacancy of the same Secret, or else one
+/// Records that the secret `name` fills a vacancy, and returns whether there was one. That is the vacancy of the same Secret, or else one
 /// that the same object had in the same namespace.
 fn fill_vacancy(vacancies: &mut VecDeque<Vacancy>, part: &Part, name: &str) -> bool {
+    let label = label_prefix_of(name);
+    if label.is_some() && take_first(vacancies, |own| label_prefix_of(&own.name) == label) {
+        return true;
+    }
     let user = part.secret_owners.get(name).and_then(Option::as_ref).map(|owner| &owner.id);
-    let has_same_user = |own: &Vacancy| {
-        own.user.as_ref().map(|owner| &owner.id) == user
+    let of_user = vacancies.iter_mut().find(|own| {
+        !own.has_substitute
+            && own.user.as_ref().map(|owner| &owner.id) == user
             && namespace_of_entry(&own.name) == namespace_of_entry(name)
-    };
-    label_prefix_of(name)
-        .is_some_and(|label| take_first(vacancies, |own| label_prefix_of(&own.name) == Some(label)))
-        || take_first(vacancies, has_same_user)
+    });
+    of_user.map(|own| own.has_substitute = true).is_some()
 }
 
 /// Removes the first item that `is_wanted` accepts, and returns whether there was one.

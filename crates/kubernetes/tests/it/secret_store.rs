@@ -452,3 +452,35 @@ fn a_waiting_secret_does_not_take_the_place_of_one_that_returns() {
     });
     servers.wait_until(is_served);
 }
+
+#[test]
+fn a_secret_returns_to_a_full_store_after_its_ingress_has_got_another_one() {
+    let servers = servers_with_sites(1);
+    let uses = |state: &MockState, name| state.secrets.iter().any(|own| own.contains(name));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty() && uses(state, "shop.n0."));
+    let removed = servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((0, 409, "secret-store-full")), 100);
+        state.watch_generation += 1;
+        state.objects.get_mut("secrets").unwrap().remove(0)
+    });
+    servers.wait_until(|state| state.secrets.is_empty());
+    let mut other = removed.clone();
+    other["metadata"]["name"] = json!("other");
+    servers.update(|state| {
+        let spec = &mut state.objects.get_mut("ingresses").unwrap()[0]["spec"];
+        let rule = |name| json!({ "host": format!("{name}.shop.test"), "http": spec["rules"][0]["http"] });
+        spec["rules"] = json!(["n0", "other"].map(rule));
+        spec["tls"] = json!(
+            ["n0", "other"].map(|name| json!({ "secretName": name, "hosts": [format!("{name}.shop.test")] }))
+        );
+        state.objects.get_mut("secrets").unwrap().push(other);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| state.parts.last().unwrap().to_string().contains("shop.other."));
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap().push(removed);
+        state.watch_generation += 1;
+    });
+    servers.wait_until(|state| uses(state, "shop.n0."));
+}
