@@ -40,13 +40,15 @@ enum BlockedPath {
 /// A match of a forwarding rule that may precede a block on their listener. It has a literal path and no other condition.
 pub(super) struct Rival<'a> {
     pub route: &'a Object<Route>,
-    /// The Services that receive its requests without any policy.
+    /// The Services that receive its requests unchanged and without any policy.
     pub open_services: Vec<QualifiedName>,
     path: LiteralPath,
     /// Whether its route names the host more specifically, so that it precedes the block whatever the paths.
     has_better_name: bool,
     /// Whether it precedes a block of the same path.
     wins_tie: bool,
+    /// Whether its route is an older one of another namespace, with which an expression competes as a prefix.
+    is_older_neighbour: bool,
 }
 
 /// Returns whether a rule sends at least some of its requests to a Service.
@@ -151,7 +153,8 @@ impl BlockedPaths {
                 continue;
             }
             for rule in route.spec.rules.iter().filter(|rule| forwards(builder, route, rule)) {
-                let open = weighted_backends(rule).filter(|_| !has_policies(route, rule));
+                let open =
+                    weighted_backends(rule).filter(|_| !has_policies(route, rule) && !rewrites_path(rule));
                 let open = open.filter_map(|(own, _)| own.reference.target(Kind::Service, route.namespace()));
                 let open_services = Vec::from_iter(open.map(|service| service.name));
                 rivals.extend(literal_paths(rule).map(|path| {
@@ -164,10 +167,20 @@ impl BlockedPaths {
                         has_better_name: own_name.is_some() && name > own_name,
                         wins_tie: specificity_of(&self.conditions) == [0; 3]
                             && (names_host(name), is_older) > (names_host(own_name), false),
+                        is_older_neighbour: is_older
+                            && route.namespace() != owner.namespace()
+                            && !builder.settings.merge_namespaces,
                         path,
                     }
                 }));
             }
+        }
+        // Any of several rivals for one path may be the one that receives it.
+        rivals.sort_by(|one, other| one.path.cmp(&other.path));
+        for equal in rivals.chunk_by_mut(|one, other| one.path == other.path) {
+            let mut common = equal[0].open_services.clone();
+            common.retain(|service| equal.iter().all(|rival| rival.open_services.contains(service)));
+            equal.iter_mut().for_each(|rival| rival.open_services.clone_from(&common));
         }
         rivals
     }
@@ -177,9 +190,12 @@ impl BlockedPaths {
         let overlaps =
             |path: &LiteralPath| within.is_none_or(|other| other.contains(path) || path.contains(other));
         let remainder = |path: &BlockedPath| {
-            let BlockedPath::Literal(own, _) = path else {
-                let is_hidden = rivals.iter().any(|rival| rival.has_better_name && rival.path.accepts_all());
-                return (!is_hidden).then(|| path.clone());
+            let own = match path {
+                BlockedPath::Literal(own, _) => own,
+                BlockedPath::Regex(regex) => {
+                    return (!rivals.iter().any(|rival| rival.hides_expression(regex, within)))
+                        .then(|| path.clone());
+                }
             };
             let preceding =
                 rivals.iter().filter(|rival| match (rival.path.contains(own), own.contains(&rival.path)) {
@@ -208,6 +224,26 @@ impl BlockedPaths {
             has_dropped || count > 0
         })
     }
+}
+
+impl Rival<'_> {
+    /// Returns whether this match receives all requests `within` a path before a blocking expression does.
+    fn hides_expression(&self, regex: &str, within: Option<&LiteralPath>) -> bool {
+        let has_longer_path = || {
+            path_regex::beginnings(regex)
+                .iter()
+                .all(|own| own.trim_end_matches('/').len() <= self.path.text.len())
+        };
+        within.map_or(self.path.accepts_all(), |path| self.path.contains(path))
+            && (self.has_better_name || !self.path.is_prefix || self.is_older_neighbour && has_longer_path())
+    }
+}
+
+fn rewrites_path(rule: &Rule) -> bool {
+    rule.filters
+        .iter()
+        .map(|filter| &filter.url_rewrite.path)
+        .any(|path| path.replace_full_path.is_some() || path.replace_prefix_match.is_some())
 }
 
 /// Returns the literal paths that a rule matches without any further condition.

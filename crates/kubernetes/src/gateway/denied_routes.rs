@@ -99,11 +99,11 @@ impl<'a> Applied<'a> {
     }
 
     /// Returns the requests that the denial takes from `route`. The route keeps those that a working listener would give to the same
-    /// object, or would forward to the same Service without any policy.
+    /// object, or would forward unchanged to the same Services without any policy.
     fn exclusion(&self, builder: &PartBuilder<'_>, route: &OwnedRoute) -> Option<ExclusionSpec> {
         let counts = |rival: &&Rival<'_>| {
             route.owner.as_ref().is_some_and(|owner| owner.id == rival.route.id)
-                || builder.services_of(&route.spec).any(|service| rival.open_services.contains(service))
+                || builder.services_of(&route.spec).all(|service| rival.open_services.contains(service))
         };
         let conditions =
             self.conditions(counts, route.spec.r#match.as_ref().and_then(LiteralPath::of).as_ref())?;

@@ -372,3 +372,49 @@ fn long_or_many_paths_beside_a_default_block_leave_the_other_paths_open() {
         }
     }
 }
+
+#[test]
+fn an_exception_opens_a_blocked_path_only_to_a_service_that_would_certainly_receive_it() {
+    let (same, [block, ..]) = (rule("PathPrefix", "/admin/help"), blocks("PathPrefix", "/admin"));
+    let (mut rewritten, mut other, mut split) = (same.clone(), same.clone(), rule("PathPrefix", "/"));
+    let path = json!({ "type": "ReplacePrefixMatch", "replacePrefixMatch": "/help" });
+    rewritten["filters"] = json!([{ "type": "URLRewrite", "urlRewrite": { "path": path } }]);
+    other["backendRefs"][0]["name"] = json!("new");
+    split["backendRefs"] = json!([{ "name": "old", "port": 80 }, { "name": "new", "port": 80 }]);
+    for (wide, exceptions, expected) in [
+        (rule("PathPrefix", "/"), vec![same.clone()], "shop/open"),
+        (rule("PathPrefix", "/"), vec![rewritten], "500"),
+        (rule("PathPrefix", "/"), vec![other, same.clone()], "500"),
+        (split, vec![same], "500"),
+    ] {
+        let mut cluster = cluster_with_outage();
+        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[wide]);
+        add_route(
+            &mut cluster,
+            "shop/app",
+            "ListenerSet",
+            &[],
+            &[&exceptions[..], std::slice::from_ref(&block)].concat(),
+        );
+        assert_eq!(targets(&cluster, ["app.shop.test/admin/help"]), [expected], "{exceptions:?}");
+    }
+}
+
+#[test]
+fn a_blocking_expression_spares_the_served_paths_that_precede_it() {
+    for (guard, regex, expected) in [
+        ("shop/guard", "/actuator/.*", ["shop/app", "500", "shop/app"]),
+        ("blog/guard", "/actuator/.*", ["shop/app", "500", "shop/app"]),
+        ("blog/guard", "/.*", ["shop/app"; 3]),
+    ] {
+        let mut cluster = cluster();
+        add_broken_set(&mut cluster);
+        let rules = [rule("PathPrefix", "/"), rule("Exact", "/actuator/health")];
+        add_route_to_both(&mut cluster, "shop/app", &["app.shop.test"], &rules);
+        add_route(&mut cluster, guard, "ListenerSet", &[], &blocks("RegularExpression", regex)[..1]);
+        let urls = ["app.shop.test/actuator/health", "app.shop.test/actuator/env", "app.shop.test/"];
+        assert_eq!(targets(&cluster, urls), expected, "{guard} during the outage");
+        cluster.tls_secret("shop/typo");
+        assert_eq!(targets(&cluster, urls), expected, "{guard} on the working listener");
+    }
+}
