@@ -15,7 +15,7 @@ use super::{
 use crate::{
     part::{PartBuilder, values::is_valid_match},
     resources::{
-        Kind, QualifiedName,
+        endpoints::EndpointSource,
         object::Object,
         routes::{Match, Route, Rule},
     },
@@ -40,8 +40,8 @@ enum BlockedPath {
 /// A match of a forwarding rule that may precede a block on their listener. It has a literal path and no other condition.
 pub(super) struct Rival<'a> {
     pub route: &'a Object<Route>,
-    /// The Services that receive its requests unchanged and without any policy.
-    pub open_services: Vec<QualifiedName>,
+    /// The ports of Services that may receive every request for its path, unchanged and without any policy.
+    pub open_ports: Vec<EndpointSource>,
     path: LiteralPath,
     /// Whether its route names the host more specifically, so that it precedes the block whatever the paths.
     has_better_name: bool,
@@ -155,15 +155,15 @@ impl BlockedPaths {
             for rule in route.spec.rules.iter().filter(|rule| forwards(builder, route, rule)) {
                 let open =
                     weighted_backends(rule).filter(|_| !has_policies(route, rule) && !rewrites_path(rule));
-                let open = open.filter_map(|(own, _)| own.reference.target(Kind::Service, route.namespace()));
-                let open_services = Vec::from_iter(open.map(|service| service.name));
+                let open = open.filter_map(|(own, _)| find_backend(builder, route, &own.reference).ok());
+                let open_ports = Vec::from_iter(open.map(|backend| backend.source()));
                 rivals.extend(literal_paths(rule).map(|path| {
                     // Of two matches for `/`, the one whose route names the host wins.
                     let names_host = |name| path.accepts_all() && name == Some(specificity(host));
                     let is_older = route.seniority() < owner.seniority();
                     Rival {
                         route,
-                        open_services: open_services.clone(),
+                        open_ports: open_ports.clone(),
                         has_better_name: own_name.is_some() && name > own_name,
                         wins_tie: specificity_of(&self.conditions) == [0; 3]
                             && (names_host(name), is_older) > (names_host(own_name), false),
@@ -175,13 +175,7 @@ impl BlockedPaths {
                 }));
             }
         }
-        // Any of several rivals for one path may be the one that receives it.
-        rivals.sort_by(|one, other| one.path.cmp(&other.path));
-        for equal in rivals.chunk_by_mut(|one, other| one.path == other.path) {
-            let mut common = equal[0].open_services.clone();
-            common.retain(|service| equal.iter().all(|rival| rival.open_services.contains(service)));
-            equal.iter_mut().for_each(|rival| rival.open_services.clone_from(&common));
-        }
+        retain_common_ports(&mut rivals);
         rivals
     }
 
@@ -236,6 +230,20 @@ impl Rival<'_> {
         };
         within.map_or(self.path.accepts_all(), |path| self.path.contains(path))
             && (self.has_better_name || !self.path.is_prefix || self.is_older_neighbour && has_longer_path())
+    }
+}
+
+/// Leaves each rival only the ports that all rivals within its path have, because any of those may receive a request in its place.
+fn retain_common_ports(rivals: &mut [Rival<'_>]) {
+    rivals.sort_by(|one, other| one.path.text.cmp(&other.path.text));
+    for index in 0..rivals.len() {
+        let Rival { path, open_ports, .. } = &rivals[index];
+        let following = &rivals[rivals.partition_point(|other| other.path.text < path.text)..];
+        let mut common = open_ports.clone();
+        for other in following.iter().take_while(|other| other.path.text.starts_with(&path.text)) {
+            common.retain(|port| !path.contains(&other.path) || other.open_ports.contains(port));
+        }
+        rivals[index].open_ports = common;
     }
 }
 

@@ -99,11 +99,11 @@ impl<'a> Applied<'a> {
     }
 
     /// Returns the requests that the denial takes from `route`. The route keeps those that a working listener would give to the same
-    /// object, or would forward unchanged to the same Services without any policy.
+    /// object, or would forward unchanged to the same ports without any policy.
     fn exclusion(&self, builder: &PartBuilder<'_>, route: &OwnedRoute) -> Option<ExclusionSpec> {
         let counts = |rival: &&Rival<'_>| {
             route.owner.as_ref().is_some_and(|owner| owner.id == rival.route.id)
-                || builder.services_of(&route.spec).all(|service| rival.open_services.contains(service))
+                || builder.sources_of(&route.spec).all(|source| rival.open_ports.contains(source))
         };
         let conditions =
             self.conditions(counts, route.spec.r#match.as_ref().and_then(LiteralPath::of).as_ref())?;
@@ -290,7 +290,7 @@ fn reaching_denials<'s, 'a>(
     let (listener, related) =
         (listener_of(&route.spec), BTreeSet::from_iter(namespaces_of(route).map(Some).chain([None])));
     let may_reach = |selector| {
-        builder.services_of(&route.spec).any(|name| may_share_pods(builder.snapshot, name, selector))
+        builder.sources_of(&route.spec).any(|own| may_share_pods(builder.snapshot, &own.service, selector))
     };
     let all_hosts = (covering_names(host_of(&route.spec)).enumerate())
         .map(|(index, name)| if index == 0 { Hosts::Equal(name) } else { Hosts::Below(name) });

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gogate_config::spec::MatchSpec;
 
 /// An exact path, or a prefix without its trailing slash.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone)]
 pub(super) struct LiteralPath {
     pub text: String,
     pub is_prefix: bool,

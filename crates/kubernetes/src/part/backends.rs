@@ -34,6 +34,13 @@ pub(crate) struct Backend<'a> {
 }
 
 impl Backend<'_> {
+    pub fn source(&self) -> EndpointSource {
+        EndpointSource {
+            service: self.service.clone(),
+            port_name: self.port.name.clone().unwrap_or_default(),
+        }
+    }
+
     /// Returns the TLS settings that the port's `appProtocol` requires. That field names no CA, so the certificate is not verified.
     pub fn implied_tls(self) -> Option<ServiceTlsSpec> {
         (self.port.app_protocol.as_deref() == Some("kubernetes.io/wss"))
@@ -112,19 +119,15 @@ impl<'a> PartBuilder<'a> {
         if let Some(service) = self.part.document.services.get_mut(&name) {
             service.prefer_zone = backend.prefers_zone.then_some(true);
         }
-        let source = EndpointSource {
-            service: backend.service.clone(),
-            port_name: backend.port.name.clone().unwrap_or_default(),
-        };
-        self.part.endpoint_sources.insert(name.clone(), source);
+        self.part.endpoint_sources.insert(name.clone(), backend.source());
         self.default_services.extend(key.map(|key| (key, name.clone())));
         Ok(name)
     }
 
-    /// Returns the Kubernetes Services to which a route forwards.
-    pub fn services_of<'s>(&'s self, route: &'s RouteSpec) -> impl Iterator<Item = &'s QualifiedName> {
+    /// Returns the ports of the Kubernetes Services to which a route forwards.
+    pub fn sources_of<'s>(&'s self, route: &'s RouteSpec) -> impl Iterator<Item = &'s EndpointSource> {
         let names = route.service.iter().chain(route.split.iter().flat_map(|share| &share.service));
-        names.filter_map(|name| Some(&self.part.endpoint_sources.get(name)?.service))
+        names.filter_map(|name| self.part.endpoint_sources.get(name))
     }
 
     /// Returns whether a service that was added has no usable endpoint. The current unit is translated again when that changes.

@@ -380,14 +380,21 @@ fn an_exception_opens_a_blocked_path_only_to_a_service_that_would_certainly_rece
     let path = json!({ "type": "ReplacePrefixMatch", "replacePrefixMatch": "/help" });
     rewritten["filters"] = json!([{ "type": "URLRewrite", "urlRewrite": { "path": path } }]);
     other["backendRefs"][0]["name"] = json!("new");
+    let (mut deeper, mut other_port) = (other.clone(), same.clone());
+    deeper["matches"][0]["path"]["value"] = json!("/admin/help/files");
+    other_port["backendRefs"][0]["port"] = json!(9090);
     split["backendRefs"] = json!([{ "name": "old", "port": 80 }, { "name": "new", "port": 80 }]);
     for (wide, exceptions, expected) in [
         (rule("PathPrefix", "/"), vec![same.clone()], "shop/open"),
         (rule("PathPrefix", "/"), vec![rewritten], "500"),
         (rule("PathPrefix", "/"), vec![other, same.clone()], "500"),
+        (rule("PathPrefix", "/"), vec![same.clone(), deeper], "500"),
+        (rule("PathPrefix", "/"), vec![other_port], "500"),
         (split, vec![same], "500"),
     ] {
         let mut cluster = cluster_with_outage();
+        let ports = "spec: { ports: [{ name: http, port: 80 }, { name: metrics, port: 9090 }] }";
+        cluster.add(Kind::Service, "shop/old", ports);
         add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[wide]);
         add_route(
             &mut cluster,
@@ -396,7 +403,7 @@ fn an_exception_opens_a_blocked_path_only_to_a_service_that_would_certainly_rece
             &[],
             &[&exceptions[..], std::slice::from_ref(&block)].concat(),
         );
-        assert_eq!(targets(&cluster, ["app.shop.test/admin/help"]), [expected], "{exceptions:?}");
+        assert_eq!(targets(&cluster, ["app.shop.test/admin/help/files"]), [expected], "{exceptions:?}");
     }
 }
 
