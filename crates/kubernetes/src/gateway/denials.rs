@@ -46,7 +46,7 @@ pub(super) enum DenialCause {
 }
 
 impl DenialCause {
-    /// Returns whether the route will be served without a correction by its owner.
+    /// Returns whether the route would be served if its listener worked and no limit kept its namespace out.
     pub fn is_temporary(self) -> bool {
         !matches!(self, Self::Route | Self::UnusableListener)
     }

@@ -59,7 +59,7 @@ struct Place<'a> {
     hosts: Hosts<'a>,
 }
 
-/// Each name is one of the [`covering_names`].
+/// Selects the routes whose host equals a name, or lies below a wildcard. Wildcards lack their asterisk, as in [`covering_names`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Hosts<'a> {
     Equal(&'a str),
