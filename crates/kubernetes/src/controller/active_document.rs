@@ -34,6 +34,9 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
         if text(policy, "shared").is_some_and(|flag| flag.eq_ignore_ascii_case("true")) {
             shared_policies.insert(name.to_owned());
             active.buffering_policies.extend(child(policy, "buffer").map(|_| name.to_owned()));
+            let rewrite =
+                ["strip_prefix", "add_prefix", "replace_path"].iter().find_map(|key| child(policy, key));
+            active.rewriting_policies.extend(rewrite.map(|_| name.to_owned()));
         }
     }
     let certificates: HashMap<_, _> = section(root, "certificates")

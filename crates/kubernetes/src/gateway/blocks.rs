@@ -10,7 +10,7 @@ use super::{
     hostnames::{covers, specificity},
     matches::{first_segment, is_catch_all, matches_of_rule, specificity_of, translate_match, widen},
     path_sets::LiteralPath,
-    rules::{has_policies, is_block, redirect_of},
+    rules::{forwards_unchanged, has_policies, is_block, redirect_of},
 };
 use crate::{
     part::{PartBuilder, values::is_valid_match},
@@ -153,8 +153,8 @@ impl BlockedPaths {
                 continue;
             }
             for rule in route.spec.rules.iter().filter(|rule| forwards(builder, route, rule)) {
-                let open =
-                    weighted_backends(rule).filter(|_| !has_policies(route, rule) && !rewrites_path(rule));
+                let is_open = forwards_unchanged(route, rule);
+                let open = weighted_backends(rule).filter(|_| is_open);
                 let open = open.filter_map(|(own, _)| find_backend(builder, route, &own.reference).ok());
                 let open_ports = Vec::from_iter(open.map(|backend| backend.source()));
                 rivals.extend(literal_paths(rule).map(|path| {
@@ -245,13 +245,6 @@ fn retain_common_ports(rivals: &mut [Rival<'_>]) {
         }
         rivals[index].open_ports = common;
     }
-}
-
-fn rewrites_path(rule: &Rule) -> bool {
-    rule.filters
-        .iter()
-        .map(|filter| &filter.url_rewrite.path)
-        .any(|path| path.replace_full_path.is_some() || path.replace_prefix_match.is_some())
 }
 
 /// Returns the literal paths that a rule matches without any further condition.

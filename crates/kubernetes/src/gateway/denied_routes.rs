@@ -101,9 +101,11 @@ impl<'a> Applied<'a> {
     /// Returns the requests that the denial takes from `route`. The route keeps those that a working listener would give to the same
     /// object, or would forward unchanged to the same ports without any policy.
     fn exclusion(&self, builder: &PartBuilder<'_>, route: &OwnedRoute) -> Option<ExclusionSpec> {
+        let keeps_path = !builder.rewrites_path(&route.spec);
         let counts = |rival: &&Rival<'_>| {
             route.owner.as_ref().is_some_and(|owner| owner.id == rival.route.id)
-                || builder.sources_of(&route.spec).all(|source| rival.open_ports.contains(source))
+                || keeps_path
+                    && builder.sources_of(&route.spec).all(|source| rival.open_ports.contains(source))
         };
         let conditions =
             self.conditions(counts, route.spec.r#match.as_ref().and_then(LiteralPath::of).as_ref())?;

@@ -15,12 +15,12 @@ use super::{
     sessions::{Session, translate_session},
 };
 use crate::{
-    part::values::{fixed_response, timeout},
+    part::values::{fixed_response, is_valid_policy, timeout},
     resources::{
         Kind,
         gateway_api::{Listener, Reference},
         object::Object,
-        routes::{Filter, Redirect, Route, Rule},
+        routes::{BackendRef, Filter, Redirect, Route, Rule},
     },
     status::Failure,
 };
@@ -45,9 +45,6 @@ pub(super) fn translate_rule(
         },
         None => forward_to_backends(resolver, rule, session.as_ref(), prefix)?,
     };
-    let filters = rule.filters.iter().filter(|filter| {
-        !matches!(filter.r#type.as_str(), "RequestRedirect" | "RequestMirror" | "ExternalAuth")
-    });
     // A misspelled annotation must not leave the route without its policies.
     let is_known = |name: &str| matches!(name, "gogate.dev/policies" | FORWARD_AUTH_ANNOTATION);
     if let Some(name) = gogate_annotations(resolver.route).find(|name| !is_known(name)) {
@@ -59,7 +56,7 @@ pub(super) fn translate_rule(
         resolver.builder.annotated_policies(&resolver.route.annotations).inspect_err(|message| {
             resolver.report.invalid_reference.get_or_insert_with(|| Failure::new("PolicyNotFound", message));
         })?;
-    for name in annotated.into_iter().chain(add_policies(resolver, filters, prefix)?) {
+    for name in annotated.into_iter().chain(add_policies(resolver, policy_filters(rule), prefix)?) {
         if !route.policies.contains(&name) {
             route.policies.push(name);
         }
@@ -69,6 +66,36 @@ pub(super) fn translate_rule(
         route.policies.push(policy);
     }
     Ok(route)
+}
+
+/// Returns the filters of a rule other than those that have a translation of their own.
+fn policy_filters(rule: &Rule) -> impl Iterator<Item = &Filter> {
+    let has_own_translation = |filter: &Filter| {
+        matches!(filter.r#type.as_str(), "RequestRedirect" | "RequestMirror" | "ExternalAuth")
+    };
+    rule.filters.iter().filter(move |filter| !has_own_translation(filter))
+}
+
+/// Returns whether a rule is valid, has no [policies](has_policies), and leaves the path of its requests unchanged. The gateway reports
+/// the problems of served rules only, so this function validates the filters itself.
+pub(super) fn forwards_unchanged(route: &Object<Route>, rule: &Rule) -> bool {
+    // The filters of a backend may only edit headers.
+    let is_valid_backend = |backend: &BackendRef| {
+        valid_policy(backend.filters.iter())
+            .is_some_and(|own| own.replace_path.is_none() && own.cors.is_none())
+    };
+    !has_policies(route, rule)
+        && translate_session(&route.id, rule, 0).is_ok()
+        && translate_timing(rule).is_ok()
+        && valid_policy(policy_filters(rule)).is_some_and(|own| own.replace_path.is_none())
+        && weighted_backends(rule).all(|(backend, _)| is_valid_backend(backend))
+}
+
+/// Returns the policy for `filters`, or `None` if the translation or the gateway would refuse that policy.
+fn valid_policy<'a>(mut filters: impl Iterator<Item = &'a Filter>) -> Option<PolicySpec> {
+    let mut policy = PolicySpec::default();
+    filters.try_for_each(|filter| extend_policy(&mut policy, filter, "")).ok()?;
+    Some(policy).filter(|own| *own == PolicySpec::default() || is_valid_policy(own))
 }
 
 fn forward_to_backends(

@@ -62,6 +62,8 @@ pub(crate) struct ActiveDocument {
     pub lacks_format_9: bool,
     /// The shared policies that have the key `buffer`, which a route may have only once.
     pub buffering_policies: BTreeSet<String>,
+    /// The shared policies that change the path of a request.
+    pub rewriting_policies: BTreeSet<String>,
     /// The names of the stored certificates and keys that the controller's active part uses.
     pub key_pairs: BTreeSet<String>,
     /// The latest key pairs that the part has lost without a successor, oldest first. The gateway cannot report them.

@@ -191,6 +191,14 @@ impl<'a> PartBuilder<'a> {
         names.map(str::trim).filter(|name| !name.is_empty()).map(|name| self.shared_policy(name)).collect()
     }
 
+    /// Returns whether a policy of `route` changes the path of a request.
+    pub fn rewrites_path(&self, route: &RouteSpec) -> bool {
+        route.policies.iter().any(|name| {
+            self.rejections.active.rewriting_policies.contains(name)
+                || self.part.document.policies.get(name).is_some_and(|policy| policy.replace_path.is_some())
+        })
+    }
+
     /// Adds a route. If the gateway has refused the route, its requests receive 500, so that they do not fall
     /// through to a route with less protection. If even the match was refused, nothing is added.
     pub fn add_route(&mut self, route: RouteSpec) -> Result<RouteOutcome, String> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gogate_config::{
     format_duration, path_regex,
-    spec::{DocumentSpec, ListenerSpec, Map, MatchSpec, RespondSpec, RouteSpec, ServiceSpec},
+    spec::{DocumentSpec, ListenerSpec, Map, MatchSpec, PolicySpec, RespondSpec, RouteSpec, ServiceSpec},
     url_path::normalize_escapes,
 };
 
@@ -96,11 +96,20 @@ fn resembles_pattern(path: &str) -> bool {
 
 /// Returns whether the gateway accepts these conditions. They must be checked before they are added to the routes of other objects.
 pub(crate) fn is_valid_match(conditions: &MatchSpec) -> bool {
-    let route = RouteSpec { r#match: Some(conditions.clone()), ..fixed_response(500) };
+    is_valid_route(RouteSpec { r#match: Some(conditions.clone()), ..fixed_response(500) }, Map::new())
+}
+
+/// Returns whether the gateway accepts a policy that refers to no other entry.
+pub(crate) fn is_valid_policy(policy: &PolicySpec) -> bool {
+    is_valid_route(fixed_response(500), Map::from([("policy".to_owned(), policy.clone())]))
+}
+
+fn is_valid_route(route: RouteSpec, policies: Map<PolicySpec>) -> bool {
     let listener = ListenerSpec { address: Some("0.0.0.0:80".into()), ..ListenerSpec::default() };
     let document = DocumentSpec {
         listeners: Map::from([("listener".to_owned(), listener)]),
         routes: vec![RouteSpec { name: Some("route".into()), ..route }],
+        policies,
         ..DocumentSpec::default()
     };
     document.validate().is_ok()

@@ -408,6 +408,37 @@ fn an_exception_opens_a_blocked_path_only_to_a_service_that_would_certainly_rece
 }
 
 #[test]
+fn an_exception_opens_a_blocked_path_only_if_it_is_valid_and_no_route_rewrites_the_path() {
+    let headers = |name| {
+        let modifier = json!({ "set": [{ "name": name, "value": "5" }] });
+        json!([{ "type": "RequestHeaderModifier", "requestHeaderModifier": modifier }])
+    };
+    let path = json!({ "type": "ReplaceFullPath", "replaceFullPath": "/admin/users" });
+    let rewrite = json!([{ "type": "URLRewrite", "urlRewrite": { "path": path } }]);
+    let backends_with = |filters: &Value| json!([{ "name": "old", "port": 80, "filters": filters }]);
+    for (is_on_exception, key, value, expected) in [
+        (true, "filters", headers("x-team"), "shop/open"),
+        (false, "filters", headers("x-team"), "shop/open"),
+        (true, "filters", headers("content-length"), "500"),
+        (true, "filters", json!([{ "type": "Unknown" }]), "500"),
+        (true, "timeouts", json!({ "request": "soon" }), "500"),
+        (true, "sessionPersistence", json!({ "type": "Header" }), "500"),
+        (true, "backendRefs", backends_with(&headers("x-team")), "shop/open"),
+        (true, "backendRefs", backends_with(&rewrite), "500"),
+        (false, "filters", rewrite, "500"),
+    ] {
+        let mut rules = [rule("PathPrefix", "/"), rule("PathPrefix", "/admin/help")];
+        rules[usize::from(is_on_exception)][key] = value.clone();
+        let ([wide, exception], [block, ..]) = (rules, blocks("PathPrefix", "/admin"));
+        let mut cluster = cluster_with_outage();
+        add_route(&mut cluster, "shop/open", "Gateway", &["*.shop.test"], &[wide]);
+        add_route(&mut cluster, "shop/app", "ListenerSet", &[], &[exception, block]);
+        let urls = ["app.shop.test/admin/help", "app.shop.test/"];
+        assert_eq!(targets(&cluster, urls), [expected, "shop/open"], "{is_on_exception}, {key}: {value}");
+    }
+}
+
+#[test]
 fn a_blocking_expression_spares_the_served_paths_that_precede_it() {
     for (guard, regex, expected) in [
         ("shop/guard", "/actuator/.*", ["shop/app", "500", "shop/app"]),
