@@ -37,6 +37,7 @@ pub(crate) mod sources;
 mod tiers;
 mod units;
 mod unused_entries;
+mod vacancies;
 
 pub(crate) use active::{ActiveDocument, CaUser, SecretRole};
 pub(crate) use additions::{FULL_CAPACITY, FULL_MEMORY};
@@ -61,3 +62,4 @@ pub(crate) use served::ServedEntries;
 pub(crate) use size::Size;
 pub(crate) use tiers::{Tier, remove_hidden_routes};
 pub(crate) use unused_entries::remove_needless_server_names;
+pub(crate) use vacancies::VACANCIES_PREFIX;

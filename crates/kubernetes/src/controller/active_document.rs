@@ -9,7 +9,7 @@ use gogate_config::{
 
 use crate::{
     part::{
-        ActiveDocument, CaUser, InheritedSplits,
+        ActiveDocument, CaUser, InheritedSplits, VACANCIES_PREFIX,
         names::{PREFIX, protection_marker},
         sources::SOURCES_PREFIX,
     },
@@ -20,16 +20,14 @@ use crate::{
 pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
     let (mut shared_policies, mut active) = (BTreeSet::new(), ActiveDocument::default());
     for (name, policy) in section(root, "policies") {
-        if let Some(((namespace, uid), edit)) = name
-            .strip_prefix(SOURCES_PREFIX)
-            .and_then(|rest| rest.split_once('.'))
-            .zip(child(policy, "request_headers"))
+        if let Some((namespace, uid)) =
+            name.strip_prefix(SOURCES_PREFIX).and_then(|rest| rest.split_once('.'))
         {
-            let is_listed =
-                |kind: &&Kind| items(edit, "remove").iter().any(|own| own.scalar_text() == Some(kind.name()));
-            active.sources.extend(
-                Kind::ALL.iter().filter(is_listed).map(|kind| (*kind, namespace.to_owned(), uid.to_owned())),
-            );
+            let kinds = Kind::ALL.iter().filter(|kind| recorded_items(policy).any(|own| own == kind.name()));
+            active.sources.extend(kinds.map(|kind| (*kind, namespace.to_owned(), uid.to_owned())));
+        }
+        if let Some(namespace) = name.strip_prefix(VACANCIES_PREFIX) {
+            active.secret_history.restore_vacancies(namespace, recorded_items(policy));
         }
         if text(policy, "shared").is_some_and(|flag| flag.eq_ignore_ascii_case("true")) {
             shared_policies.insert(name.to_owned());
@@ -49,6 +47,7 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
         child(root, key).into_iter().for_each(|node| collect_own_secrets(node, &mut active.other_secrets));
     }
     active.other_secrets.retain(|name| !active.key_pairs.contains(name));
+    active.secret_history.restore_secrets(active.key_pairs.union(&active.other_secrets));
     for (host, entry) in
         section(root, "listeners").flat_map(|(_, listener)| section(listener, "server_names"))
     {
@@ -62,6 +61,12 @@ pub(super) fn read(root: &Node) -> (BTreeSet<String>, ActiveDocument) {
         |kind: &Kind| child(root, "policies").and_then(|all| child(all, &protection_marker(*kind))).is_some();
     active.protecting_kinds = [Kind::GrpcRoute, Kind::ListenerSet].into_iter().filter(is_marked).collect();
     (shared_policies, active)
+}
+
+/// Returns the data that the controller has stored in a policy that no route uses.
+fn recorded_items(policy: &Node) -> impl Iterator<Item = &str> {
+    let list = child(policy, "request_headers").into_iter().flat_map(|edit| items(edit, "remove"));
+    list.filter_map(Node::scalar_text)
 }
 
 fn cas(root: &Node) -> HashMap<CaUser, String> {

@@ -330,6 +330,7 @@ impl<'a> DocumentSync<'a> {
             if !self.context.namespaces.is_empty() {
                 translation.part.record_sources(&store.snapshot.borrow(), &self.context.namespaces);
             }
+            rejections.active.secret_history.save_in(&mut translation.part, &store.snapshot.borrow());
             if self.format < 8 {
                 translation
                     .part

@@ -4,19 +4,18 @@ use std::{
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
     mem::replace,
     ops::Bound,
-    sync::Arc,
 };
 
 use gogate_config::spec::Credential;
 
 use super::{
-    limits::SECRETS_MAX,
     names::{entry_name, identifying_label, label_prefix_of, namespace_of_entry},
     output::Part,
     recent_entries::RecentEntries,
     served::ServedEntries,
+    vacancies::SecretHistory,
 };
-use crate::resources::{Kind, QualifiedName, object::Owner};
+use crate::resources::{Kind, QualifiedName};
 
 /// The number of removed certificates, and that of removed CAs, that may return when the nodes' memory is full. They fit into the reserve of a small node.
 const REMOVED_SECRETS_MAX: usize = 100;
@@ -46,15 +45,6 @@ pub(crate) enum SecretRole {
     Addition,
 }
 
-/// A secret that the part has lost.
-#[derive(Clone)]
-pub(crate) struct Vacancy {
-    name: String,
-    user: Option<Arc<Owner>>,
-    /// Whether the user has got another secret instead. The lost one may still return, because the other may be an unrelated addition.
-    has_substitute: bool,
-}
-
 /// The default describes a gateway of the newest release that has no document.
 #[derive(Default)]
 pub(crate) struct ActiveDocument {
@@ -72,10 +62,7 @@ pub(crate) struct ActiveDocument {
     pub secret_bytes: HashMap<String, usize>,
     /// The names of the other stored secrets that the active part uses, which hold passwords and CA certificates.
     pub other_secrets: BTreeSet<String>,
-    /// The oldest user of each secret whose value the controller has stored.
-    pub secret_users: HashMap<String, Option<Arc<Owner>>>,
-    /// The latest secrets that the part has lost without a successor, oldest first.
-    pub vacancies: VecDeque<Vacancy>,
+    pub secret_history: SecretHistory,
     /// The stored CA certificates of each listener, server name and service, by its [`CaUser`].
     pub cas: HashMap<CaUser, String>,
     /// The latest entries that have lost their CA certificates, oldest first. The gateway cannot report them.
@@ -99,7 +86,7 @@ impl ActiveDocument {
     /// Takes over the secrets of a part that has become active.
     pub fn record(&mut self, part: &Part) {
         self.served_entries = None;
-        self.record_vacancies(part);
+        self.secret_history.record(part);
         let removed: Vec<_> = self.key_pairs_missing_from(part).cloned().collect();
         self.removed_key_pairs.extend(removed);
         self.removed_key_pairs.drain(..self.removed_key_pairs.len().saturating_sub(REMOVED_SECRETS_MAX));
@@ -137,21 +124,6 @@ impl ActiveDocument {
             .collect();
     }
 
-    fn record_vacancies(&mut self, part: &Part) {
-        let lost = self.secret_users.extract_if(|name, _| !part.uses_secret(name));
-        self.vacancies.extend(lost.map(|(name, user)| Vacancy { name, user, has_substitute: false }));
-        for name in part.secrets.keys() {
-            let user = part.secret_owners.get(name).cloned().flatten();
-            if let Some(known) = self.secret_users.get_mut(name) {
-                *known = user;
-            } else {
-                fill_vacancy(&mut self.vacancies, part, name);
-                self.secret_users.insert(name.clone(), user);
-            }
-        }
-        self.vacancies.drain(..self.vacancies.len().saturating_sub(SECRETS_MAX));
-    }
-
     /// Returns the role of each of the `new` secrets of `part`. A namespace may add one secret for each that it stops using, because tools
     /// such as Kustomize give every version of a Secret a new name.
     pub fn roles_of<'a>(
@@ -165,16 +137,16 @@ impl ActiveDocument {
         }
         let used: BTreeSet<_> = part.secret_owners.keys().cloned().collect();
         let leaving = self.key_pairs.union(&self.other_secrets).filter(|name| !has_version_of(&used, name));
-        let mut leaving = leaving.map(|name| namespace_of_entry(name)).collect();
-        let mut vacancies = self.vacancies.clone();
+        let mut leaving = Vec::from_iter(leaving.map(|name| namespace_of_entry(name)));
+        let mut vacancies = self.secret_history.vacancies.clone();
         let mut role_of = |name: &'a str| {
             let (namespace, replaced_ca) = (namespace_of_entry(name), self.replaced_cas.get(name));
             if [&self.key_pairs, &self.other_secrets].into_iter().any(|names| has_version_of(names, name))
                 || replaced_ca.is_some_and(|old| self.other_secrets.contains(old))
-                || take_first(&mut leaving, |own: &&str| *own == namespace)
+                || leaving.extract_if(.., |own| *own == namespace).next().is_some()
             {
                 SecretRole::Renewal
-            } else if fill_vacancy(&mut vacancies, part, name) || replaced_ca.is_some() {
+            } else if vacancies.fill(part, name) || replaced_ca.is_some() {
                 SecretRole::Return
             } else {
                 SecretRole::Addition
@@ -187,7 +159,9 @@ impl ActiveDocument {
     pub fn inherit(&mut self, earlier: Self) {
         self.removed_key_pairs = earlier.removed_key_pairs;
         self.removed_cas = earlier.removed_cas;
-        (self.secret_users, self.vacancies) = (earlier.secret_users, earlier.vacancies);
+        if !earlier.secret_history.is_empty() {
+            self.secret_history = earlier.secret_history;
+        }
         self.secret_bytes = earlier.secret_bytes;
         self.recent_entries = earlier.recent_entries;
     }
@@ -271,27 +245,6 @@ fn cas(part: &Part) -> impl Iterator<Item = (CaUser, &String)> {
         stored_name(service.tls.as_ref()?.ca_file.as_ref()?).map(|ca| (CaUser::of_service(name), ca))
     });
     of_listeners.chain(of_services)
-}
-
-/// Records that the secret `name` fills a vacancy, and returns whether there was one. That is the vacancy of the same Secret, or else one
-/// that the same object had in the same namespace.
-fn fill_vacancy(vacancies: &mut VecDeque<Vacancy>, part: &Part, name: &str) -> bool {
-    let label = label_prefix_of(name);
-    if label.is_some() && take_first(vacancies, |own| label_prefix_of(&own.name) == label) {
-        return true;
-    }
-    let user = part.secret_owners.get(name).and_then(Option::as_ref).map(|owner| &owner.id);
-    let of_user = vacancies.iter_mut().find(|own| {
-        !own.has_substitute
-            && own.user.as_ref().map(|owner| &owner.id) == user
-            && namespace_of_entry(&own.name) == namespace_of_entry(name)
-    });
-    of_user.map(|own| own.has_substitute = true).is_some()
-}
-
-/// Removes the first item that `is_wanted` accepts, and returns whether there was one.
-fn take_first<T>(items: &mut VecDeque<T>, is_wanted: impl Fn(&T) -> bool) -> bool {
-    items.iter().position(is_wanted).and_then(|index| items.remove(index)).is_some()
 }
 
 fn stored_name(credential: &Credential) -> Option<&String> {

@@ -35,10 +35,14 @@ impl Part {
             let Some(uid) = snapshot.uid_of_live_namespace(namespace).filter(|_| !kinds.is_empty()) else {
                 continue;
             };
-            let remove = kinds.into_iter().map(Kind::name).map(str::to_owned).collect();
-            let request_headers = Some(HeaderEditSpec { remove, ..HeaderEditSpec::default() });
-            let record = PolicySpec { request_headers, ..PolicySpec::default() };
+            let record = record_of(kinds.into_iter().map(Kind::name).map(str::to_owned));
             self.document.policies.insert(format!("{SOURCES_PREFIX}{namespace}.{uid}"), record);
         }
     }
+}
+
+/// Returns a policy that stores `items`, each of which must be a valid header name.
+pub(super) fn record_of(items: impl IntoIterator<Item = String>) -> PolicySpec {
+    let edit = HeaderEditSpec { remove: Vec::from_iter(items), ..HeaderEditSpec::default() };
+    PolicySpec { request_headers: Some(edit), ..PolicySpec::default() }
 }

@@ -484,3 +484,44 @@ fn a_secret_returns_to_a_full_store_after_its_ingress_has_got_another_one() {
     });
     servers.wait_until(|state| uses(state, "shop.n0."));
 }
+
+#[test]
+fn a_deleted_secret_returns_to_a_full_store_after_a_restart() {
+    for (is_deleted_while_running, returns_while_running, name) in
+        [(true, true, "n1"), (true, false, "n1"), (true, false, "renamed"), (false, true, "n1")]
+    {
+        let servers = servers_with_sites(2);
+        let is_served =
+            |state: &MockState| state.parts.last().is_some_and(|part| certificate_of(part, 1).is_string());
+        let waiting = servers.update(|state| state.objects.get_mut("secrets").unwrap().remove(0));
+        let mut controller = Some(servers.start_controller());
+        servers.wait_until(is_served);
+        drop(controller.take_if(|_| !is_deleted_while_running));
+        let mut removed = servers.update(|state| {
+            (state.secret_limit, state.reserved_secrets) = (Some((0, 409, "secret-store-full")), 2);
+            state.watch_generation += 1;
+            state.objects.get_mut("secrets").unwrap().remove(0)
+        });
+        controller.get_or_insert_with(|| servers.start_controller());
+        servers.wait_until(|state| state.secrets.is_empty() && !is_served(state));
+        drop(controller.take());
+
+        servers.update(|state| state.objects.get_mut("secrets").unwrap().push(waiting));
+        if returns_while_running {
+            controller = Some(servers.start_controller());
+            servers.wait_until(|state| has_event(state, 0, "no space"));
+        }
+        servers.update(|state| {
+            removed["metadata"]["name"] = json!(name);
+            state.objects.get_mut("secrets").unwrap().push(removed);
+            state.objects.get_mut("ingresses").unwrap()[1]["spec"]["tls"][0]["secretName"] = json!(name);
+            state.watch_generation += 1;
+        });
+        controller.get_or_insert_with(|| servers.start_controller());
+        servers.wait_until(is_served);
+        servers.update(|state| {
+            assert_eq!(state.secrets.len(), 1, "the waiting Secret is still refused");
+            assert!(!state.parts.last().unwrap().to_string().contains("lost-secrets"));
+        });
+    }
+}
