@@ -51,6 +51,13 @@ pub(super) struct Rival<'a> {
     is_older_neighbour: bool,
 }
 
+/// A forwarding match that may receive requests in place of a [`Rival`], although it has no literal path within that of the rival.
+struct Diversion {
+    conditions: MatchSpec,
+    has_better_name: bool,
+    open_ports: Vec<EndpointSource>,
+}
+
 /// Returns whether a rule sends at least some of its requests to a Service.
 fn forwards(builder: &PartBuilder<'_>, route: &Object<Route>, rule: &Rule) -> bool {
     redirect_of(rule).is_none()
@@ -146,25 +153,37 @@ impl BlockedPaths {
             [] => (hostname != host).then(|| specificity(hostname)),
             names => names.iter().filter(|name| covers(name, host)).map(|name| specificity(name)).max(),
         };
-        let (own_name, mut rivals) = (name_of(owner), Vec::new());
+        let (own_name, mut rivals, mut diversions) = (name_of(owner), Vec::new(), Vec::new());
         for route in members {
             let name = name_of(route);
             if name.map_or(!route.spec.hostnames.is_empty(), |_| name < own_name) {
                 continue;
             }
+            let has_better_name = own_name.is_some() && name > own_name;
             for rule in route.spec.rules.iter().filter(|rule| forwards(builder, route, rule)) {
                 let is_open = forwards_unchanged(route, rule);
                 let open = weighted_backends(rule).filter(|_| is_open);
                 let open = open.filter_map(|(own, _)| find_backend(builder, route, &own.reference).ok());
                 let open_ports = Vec::from_iter(open.map(|backend| backend.source()));
-                rivals.extend(literal_paths(rule).map(|path| {
+                let matches =
+                    matches_of_rule(rule).iter().filter_map(|own| Some(translate_match(own).ok()?.0));
+                // The requests of a rule with policies have a denial of their own.
+                let diverting = (matches.clone()).filter(|own| {
+                    (has_better_name || plain_path(own).is_none()) && !has_policies(route, rule)
+                });
+                diversions.extend(diverting.map(|conditions| Diversion {
+                    conditions,
+                    has_better_name,
+                    open_ports: open_ports.clone(),
+                }));
+                rivals.extend(matches.filter_map(|own| plain_path(&own)).map(|path| {
                     // Of two matches for `/`, the one whose route names the host wins.
                     let names_host = |name| path.accepts_all() && name == Some(specificity(host));
                     let is_older = route.seniority() < owner.seniority();
                     Rival {
                         route,
                         open_ports: open_ports.clone(),
-                        has_better_name: own_name.is_some() && name > own_name,
+                        has_better_name,
                         wins_tie: specificity_of(&self.conditions) == [0; 3]
                             && (names_host(name), is_older) > (names_host(own_name), false),
                         is_older_neighbour: is_older
@@ -174,6 +193,9 @@ impl BlockedPaths {
                     }
                 }));
             }
+        }
+        for rival in &mut rivals {
+            diversions.iter().for_each(|diversion| diversion.restrict(rival));
         }
         retain_common_ports(&mut rivals);
         rivals
@@ -233,6 +255,25 @@ impl Rival<'_> {
     }
 }
 
+impl Diversion {
+    /// Leaves `rival` only the ports that this match has too, if this match may receive some of its requests.
+    fn restrict(&self, rival: &mut Rival<'_>) {
+        if rival.open_ports.iter().all(|port| self.open_ports.contains(port)) {
+            return;
+        }
+        let (path, is_ahead) = (&rival.path, self.has_better_name && !rival.has_better_name);
+        let overlaps =
+            |beginning: &String| beginning.starts_with(&path.text) || path.text.starts_with(beginning);
+        let diverts = match (&self.conditions.path_regex, LiteralPath::of(&self.conditions)) {
+            (Some(regex), _) => {
+                (path.is_prefix || is_ahead) && path_regex::beginnings(regex).iter().any(overlaps)
+            }
+            (None, own) => own.is_some_and(|own| path.contains(&own) || is_ahead && own.contains(path)),
+        };
+        rival.open_ports.retain(|port| !diverts || self.open_ports.contains(port));
+    }
+}
+
 /// Leaves each rival only the ports that all rivals within its path have, because any of those may receive a request in its place.
 fn retain_common_ports(rivals: &mut [Rival<'_>]) {
     rivals.sort_by(|one, other| one.path.text.cmp(&other.path.text));
@@ -247,12 +288,9 @@ fn retain_common_ports(rivals: &mut [Rival<'_>]) {
     }
 }
 
-/// Returns the literal paths that a rule matches without any further condition.
-fn literal_paths(rule: &Rule) -> impl Iterator<Item = LiteralPath> {
-    matches_of_rule(rule).iter().filter_map(|source| {
-        let (conditions, _) = translate_match(source).ok()?;
-        LiteralPath::of(&conditions).filter(|_| specificity_of(&conditions) == [0; 3])
-    })
+/// Returns the literal path of a match that has no further condition.
+fn plain_path(conditions: &MatchSpec) -> Option<LiteralPath> {
+    LiteralPath::of(conditions).filter(|_| specificity_of(conditions) == [0; 3])
 }
 
 fn denied_conditions(source: &Match) -> Option<MatchSpec> {

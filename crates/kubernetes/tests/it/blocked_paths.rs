@@ -439,6 +439,33 @@ fn an_exception_opens_a_blocked_path_only_if_it_is_valid_and_no_route_rewrites_t
 }
 
 #[test]
+fn an_exception_stays_closed_if_another_rule_may_send_its_requests_to_another_service() {
+    let regex = |value| json!({ "path": { "type": "RegularExpression", "value": value } });
+    let with_method = |path| json!({ "path": { "value": path }, "method": "GET" });
+    for (hostnames, r#match, service, expected) in [
+        (&["*.shop.test"], regex("/admin/help/users.*"), "new", "500"),
+        (&["*.shop.test"], regex("/admin/help/users.*"), "old", "shop/open"),
+        (&["*.shop.test"], regex("/static/.*"), "new", "shop/open"),
+        (&["*.shop.test"], with_method("/admin/help"), "new", "500"),
+        (&["*.shop.test"], with_method("/"), "new", "shop/open"),
+        (&["app.shop.test"], json!({ "path": { "value": "/" } }), "new", "500"),
+    ] {
+        let (mut cluster, [block, ..]) = (cluster_with_outage(), blocks("PathPrefix", "/admin"));
+        add_route(
+            &mut cluster,
+            "shop/app",
+            "ListenerSet",
+            &["*.shop.test"],
+            &[rule("PathPrefix", "/admin/help"), block],
+        );
+        let other = json!({ "matches": [r#match], "backendRefs": [{ "name": service, "port": 80 }] });
+        add_route(&mut cluster, "shop/other", "ListenerSet", hostnames, std::slice::from_ref(&other));
+        let urls = ["app.shop.test/admin/help/users", "app.shop.test/"];
+        assert_eq!(targets(&cluster, urls), [expected, "shop/open"], "{other}");
+    }
+}
+
+#[test]
 fn a_blocking_expression_spares_the_served_paths_that_precede_it() {
     for (guard, regex, expected) in [
         ("shop/guard", "/actuator/.*", ["shop/app", "500", "shop/app"]),
