@@ -1,7 +1,7 @@
 //! Remembers the secrets that the part has lost, so that their successors are stored even if other secrets have taken their space.
 //!
-//! While a namespace refers to a Secret or ConfigMap that does not exist, its vacancies are also saved in the part, where a restarted
-//! controller finds them. As with the [sources](super::sources), the record is a policy that no route uses.
+//! The vacancies for which an object may still wait are also saved in the part, where a restarted controller finds them. As with the
+//! [sources](super::sources), each record is a policy that no route uses.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -14,7 +14,7 @@ use super::{
     output::Part,
     sources::record_of,
 };
-use crate::resources::{Snapshot, object::Owner};
+use crate::resources::{Kind, ObjectId, QualifiedName, Snapshot, object::Owner};
 
 /// The name of a record consists of this prefix and the namespace.
 pub(crate) const VACANCIES_PREFIX: &str = "k8s.lost-secrets-in.";
@@ -28,9 +28,17 @@ struct Vacancy {
     namespace: String,
     /// A hash that all values from the same Secret share.
     source: String,
-    /// A hash of the object that used the secret. It is empty once that object has got another secret instead. The lost secret may still
-    /// return then, because the other one may be an unrelated addition.
-    user: String,
+    substitute: Substitute,
+}
+
+/// Selects the other Secrets of the namespace that may take the place of a lost one.
+#[derive(Clone, PartialEq)]
+enum Substitute {
+    UsedBy(ObjectId),
+    /// The object that used the lost secret is unknown.
+    Any,
+    /// A substitute is already stored. The lost Secret may still return, because the substitute may be an unrelated addition.
+    Stored,
 }
 
 /// The latest secrets that the part has lost without a successor, oldest first.
@@ -50,21 +58,49 @@ impl Vacancy {
         Self {
             namespace: namespace_of_entry(name).to_owned(),
             source: short_hash(&label_prefix_of(name).unwrap_or(name)),
-            user: short_hash(&user.map(|owner| owner.id.to_string())),
+            substitute: user.map_or(Substitute::Any, |owner| Substitute::UsedBy(owner.id.clone())),
         }
+    }
+
+    /// Returns the item of a record. A tilde is valid in a header name, and does not occur in the names of objects.
+    fn to_item(&self) -> String {
+        let substitute = match &self.substitute {
+            Substitute::UsedBy(ObjectId { kind, name }) => {
+                format!("{}~{}~{}", kind.name(), name.namespace, name.name)
+            }
+            Substitute::Any => "any".into(),
+            Substitute::Stored => "stored".into(),
+        };
+        format!("{}~{substitute}", self.source)
+    }
+
+    fn from_item(namespace: &str, item: &str) -> Option<Self> {
+        let (source, substitute) = item.split_once('~')?;
+        let substitute = match Vec::from_iter(substitute.split('~'))[..] {
+            [kind, namespace, name] => Substitute::UsedBy(ObjectId {
+                kind: *Kind::ALL.iter().find(|own| own.name() == kind)?,
+                name: QualifiedName::new(namespace, name),
+            }),
+            ["any"] => Substitute::Any,
+            _ => Substitute::Stored,
+        };
+        Some(Self { namespace: namespace.to_owned(), source: source.to_owned(), substitute })
     }
 }
 
 impl Vacancies {
     /// Records that the secret `name` of `part` fills a vacancy, and returns whether there was one. That is the vacancy of the same
-    /// Secret, or else one that the same object had in the same namespace.
+    /// Secret, or else one that accepts the secret as its substitute.
     pub fn fill(&mut self, part: &Part, name: &str) -> bool {
         let new = Vacancy::of(name, part.secret_owners.get(name).and_then(Option::as_deref));
         if let Some(index) = self.0.iter().position(|own| own.source == new.source) {
             return self.0.remove(index).is_some();
         }
-        let of_user = self.0.iter_mut().find(|own| own.user == new.user && own.namespace == new.namespace);
-        of_user.map(|own| own.user.clear()).is_some()
+        [new.substitute, Substitute::Any].iter().any(|wanted| {
+            let vacancy =
+                self.0.iter_mut().find(|own| own.substitute == *wanted && own.namespace == new.namespace);
+            vacancy.map(|own| own.substitute = Substitute::Stored).is_some()
+        })
     }
 }
 
@@ -76,9 +112,7 @@ impl SecretHistory {
 
     /// Adds the vacancies from the record of one namespace.
     pub fn restore_vacancies<'a>(&mut self, namespace: &str, items: impl Iterator<Item = &'a str>) {
-        self.vacancies.0.extend(items.filter_map(|item| item.split_once('-')).map(|(source, user)| {
-            Vacancy { namespace: namespace.to_owned(), source: source.to_owned(), user: user.to_owned() }
-        }));
+        self.vacancies.0.extend(items.filter_map(|item| Vacancy::from_item(namespace, item)));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -98,19 +132,26 @@ impl SecretHistory {
         }
     }
 
-    /// Adds to `part` the record of each namespace that has vacancies and waits for an object.
+    /// Saves in `part` the latest vacancies of the objects that still exist. The other vacancies of a namespace follow while that
+    /// namespace refers to a missing Secret or ConfigMap.
     pub fn save_in(&self, part: &mut Part, snapshot: &Snapshot) {
-        let missing = part.referenced.iter().filter(|id| snapshot.contents(id).is_none());
-        let mut records = BTreeMap::from_iter(missing.map(|id| (&id.name.namespace, BTreeSet::new())));
-        if records.is_empty() {
-            return;
-        }
-        for Vacancy { namespace, source, user } in self.vacancies_beside(part).0.iter().rev() {
-            if let Some(items) = records.get_mut(namespace).filter(|own| own.len() < SAVED_VACANCIES_MAX) {
-                items.insert(format!("{source}-{user}"));
+        let vacancies = self.vacancies_beside(part);
+        let (of_objects, others): (Vec<_>, Vec<_>) = vacancies.0.iter().rev().partition(
+            |own| matches!(&own.substitute, Substitute::UsedBy(user) if snapshot.statuses.contains_key(user)),
+        );
+        let missing =
+            part.referenced.iter().filter(|id| !others.is_empty() && snapshot.contents(id).is_none());
+        let waiting = BTreeSet::from_iter(missing.map(|id| &id.name.namespace));
+        let mut records = BTreeMap::<_, Vec<_>>::new();
+        for vacancy in of_objects.iter().chain(others.iter().filter(|own| waiting.contains(&own.namespace))) {
+            let items = records.entry(&vacancy.namespace).or_default();
+            if items.len() < SAVED_VACANCIES_MAX {
+                items.push(vacancy.to_item());
             }
         }
-        for (namespace, items) in records.into_iter().filter(|(_, items)| !items.is_empty()) {
+        for (namespace, mut items) in records {
+            // A restarted controller must arrive at the same record.
+            items.sort();
             part.document.policies.insert(format!("{VACANCIES_PREFIX}{namespace}"), record_of(items));
         }
     }

@@ -487,9 +487,13 @@ fn a_secret_returns_to_a_full_store_after_its_ingress_has_got_another_one() {
 
 #[test]
 fn a_deleted_secret_returns_to_a_full_store_after_a_restart() {
-    for (is_deleted_while_running, returns_while_running, name) in
-        [(true, true, "n1"), (true, false, "n1"), (true, false, "renamed"), (false, true, "n1")]
-    {
+    for (is_deleted_while_running, returns_while_running, name) in [
+        (true, true, "n1"),
+        (true, false, "n1"),
+        (true, false, "renamed"),
+        (false, false, "n1"),
+        (false, false, "renamed"),
+    ] {
         let servers = servers_with_sites(2);
         let is_served =
             |state: &MockState| state.parts.last().is_some_and(|part| certificate_of(part, 1).is_string());
@@ -506,7 +510,14 @@ fn a_deleted_secret_returns_to_a_full_store_after_a_restart() {
         servers.wait_until(|state| state.secrets.is_empty() && !is_served(state));
         drop(controller.take());
 
-        servers.update(|state| state.objects.get_mut("secrets").unwrap().push(waiting));
+        // Another Secret of the namespace may replace one whose user the controller has never seen.
+        servers.update(|state| {
+            if is_deleted_while_running {
+                state.objects.get_mut("secrets").unwrap().push(waiting);
+            } else {
+                state.objects.get_mut("ingresses").unwrap()[0]["spec"]["tls"] = Value::Null;
+            }
+        });
         if returns_while_running {
             controller = Some(servers.start_controller());
             servers.wait_until(|state| has_event(state, 0, "no space"));
@@ -520,8 +531,46 @@ fn a_deleted_secret_returns_to_a_full_store_after_a_restart() {
         controller.get_or_insert_with(|| servers.start_controller());
         servers.wait_until(is_served);
         servers.update(|state| {
-            assert_eq!(state.secrets.len(), 1, "the waiting Secret is still refused");
+            assert_eq!(state.secrets.len(), 1, "no other Secret is stored");
             assert!(!state.parts.last().unwrap().to_string().contains("lost-secrets"));
         });
     }
+}
+
+#[test]
+fn both_values_of_an_invalid_secret_return_to_a_full_store_after_a_restart() {
+    let servers = servers_with_sites(1);
+    let set_data = |state: &mut MockState, data: &Value| {
+        state.objects.get_mut("secrets").unwrap()[0]["stringData"] = data.clone();
+        state.watch_generation += 1;
+    };
+    let mut data = key_pair();
+    data["ca.crt"] = data["tls.crt"].clone();
+    servers.update(|state| {
+        state.objects.get_mut("ingresses").unwrap()[0]["metadata"]["annotations"] = json!({
+            "nginx.ingress.kubernetes.io/auth-tls-secret": "shop/n0",
+            "nginx.ingress.kubernetes.io/auth-tls-verify-client": "on",
+        });
+        set_data(state, &data);
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty() && state.secrets.len() == 2);
+    let mut placeholder = servers.update(|state| {
+        (state.secret_limit, state.reserved_secrets) = (Some((0, 409, "secret-store-full")), 100);
+        state.watch_generation += 1;
+        state.objects.get_mut("secrets").unwrap().remove(0)
+    });
+    servers.wait_until(|state| state.secrets.is_empty());
+    drop(controller);
+    placeholder["stringData"] = json!({ "tls.crt": "", "tls.key": "" });
+    servers.update(|state| {
+        state.objects.get_mut("secrets").unwrap().push(placeholder);
+        state.events.clear();
+    });
+    let controller = servers.start_controller();
+    servers.wait_until(|state| has_event(state, 0, "no certificate in PEM"));
+    drop(controller);
+    servers.update(|state| set_data(state, &data));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.secrets.len() == 2);
 }
