@@ -51,7 +51,8 @@ pub(super) struct Rival<'a> {
     is_older_neighbour: bool,
 }
 
-/// A forwarding match that may receive requests in place of a [`Rival`], although it has no literal path within that of the rival.
+/// A forwarding match that may receive requests in place of a [`Rival`], because it has an expression or a further condition, or
+/// because its route names the host more specifically.
 struct Diversion {
     conditions: MatchSpec,
     has_better_name: bool,
@@ -194,9 +195,7 @@ impl BlockedPaths {
                 }));
             }
         }
-        for rival in &mut rivals {
-            diversions.iter().for_each(|diversion| diversion.restrict(rival));
-        }
+        diversions.iter().for_each(|diversion| diversion.restrict(&mut rivals));
         retain_common_ports(&mut rivals);
         rivals
     }
@@ -256,21 +255,20 @@ impl Rival<'_> {
 }
 
 impl Diversion {
-    /// Leaves `rival` only the ports that this match has too, if this match may receive some of its requests.
-    fn restrict(&self, rival: &mut Rival<'_>) {
-        if rival.open_ports.iter().all(|port| self.open_ports.contains(port)) {
-            return;
+    /// Leaves the rivals whose requests this match may receive only the ports that this match has too.
+    fn restrict(&self, rivals: &mut [Rival<'_>]) {
+        let literal = LiteralPath::of(&self.conditions);
+        let beginnings =
+            self.conditions.path_regex.as_deref().map(path_regex::beginnings).unwrap_or_default();
+        for Rival { path, open_ports, has_better_name, .. } in rivals {
+            let is_ahead = self.has_better_name && !*has_better_name;
+            let overlaps = |own: &String| own.starts_with(&path.text) || path.text.starts_with(own);
+            let diverts = match &literal {
+                Some(own) => path.contains(own) || is_ahead && own.contains(path),
+                None => (path.is_prefix || is_ahead) && beginnings.iter().any(overlaps),
+            };
+            open_ports.retain(|port| !diverts || self.open_ports.contains(port));
         }
-        let (path, is_ahead) = (&rival.path, self.has_better_name && !rival.has_better_name);
-        let overlaps =
-            |beginning: &String| beginning.starts_with(&path.text) || path.text.starts_with(beginning);
-        let diverts = match (&self.conditions.path_regex, LiteralPath::of(&self.conditions)) {
-            (Some(regex), _) => {
-                (path.is_prefix || is_ahead) && path_regex::beginnings(regex).iter().any(overlaps)
-            }
-            (None, own) => own.is_some_and(|own| path.contains(&own) || is_ahead && own.contains(path)),
-        };
-        rival.open_ports.retain(|port| !diverts || self.open_ports.contains(port));
     }
 }
 
