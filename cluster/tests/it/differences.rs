@@ -465,7 +465,12 @@ async fn the_last_log_entry_is_backed_up_before_nodes_with_restored_disks_overwr
     let mut nodes = start_with_short_logs(&fixtures[..2], &fixtures).await;
     write_and_persist(&nodes, "new", 5).await;
     nodes.extend(start_with_short_logs(&fixtures[2..], &fixtures).await);
-    eventually("the third node follows", || has_instance(&nodes[2], "new-4").then_some(())).await;
+    // If the same node leads the same term again, `last` and `new-0` can have the same log id. The third node then
+    // appends the later entries, and discards `last` only after the next comparison of hashes.
+    eventually("the third node adopts the majority's state", || {
+        (has_instance(&nodes[2], "new-4") && !has_instance(&nodes[2], "last")).then_some(())
+    })
+    .await;
     let saved = saved_diverged_states(&fixtures[2]);
     assert!(saved.iter().flat_map(|backup| &backup.instances).any(|instance| &*instance.id == "last"));
     shutdown_all(nodes).await;
