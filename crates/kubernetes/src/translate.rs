@@ -7,8 +7,7 @@ use gogate_config::spec::{HeaderEditSpec, PolicySpec};
 use crate::{
     gateway, ingress,
     part::{
-        FULL_CAPACITY, Part, PartBuilder, Rejections, TranslationCache,
-        limits::{RouteQuota, SECRETS_MAX},
+        FULL_CAPACITY, Part, PartBuilder, Rejections, SECRETS_MAX, TranslationCache, limits::RouteQuota,
         remove_hidden_routes,
     },
     resources::Snapshot,

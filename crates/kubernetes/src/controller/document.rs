@@ -20,10 +20,8 @@ use super::{
 };
 use crate::{
     part::{
-        InheritedSplits, MemoryBudget, Part, PartBuilder, Rejections, ServedEntries, Size, TranslationCache,
-        base_for_patch,
-        limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX},
-        patch_between_parts, regex_limit,
+        InheritedSplits, MemoryBudget, Part, PartBuilder, Rejections, SECRETS_BEFORE_FORMAT_8_MAX,
+        SECRETS_MAX, ServedEntries, Size, TranslationCache, base_for_patch, patch_between_parts, regex_limit,
     },
     resources::Kind,
     settings::Settings,

@@ -21,12 +21,6 @@ use crate::resources::{
     object::{Object, Owner},
 };
 
-/// The gateway stores up to 16,000 secrets. The rest is for operators, and for renewed values until the old ones are deleted.
-pub(crate) const SECRETS_MAX: usize = 6000;
-
-/// Before storage format 8, a document may have 4,000 references to secrets, and a certificate needs two.
-pub(crate) const SECRETS_BEFORE_FORMAT_8_MAX: usize = 1800;
-
 /// The number of routes that the objects of one namespace may expand to. More would not fit into the part, and this limit
 /// protects the controller's memory because it applies before the routes are generated.
 const NAMESPACE_ROUTES_MAX: usize = 30_000;

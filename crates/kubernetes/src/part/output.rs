@@ -9,6 +9,12 @@ use gogate_config::spec::{DocumentSpec, RouteSpec};
 
 use crate::resources::{Kind, ObjectId, endpoints::EndpointSource, object::Owner};
 
+/// The gateway stores up to 16,000 secrets. The rest is for operators, and for renewed values until the old ones are deleted.
+pub(crate) const SECRETS_MAX: usize = 6000;
+
+/// Before storage format 8, a document may have 4,000 references to secrets, and a certificate needs two.
+pub(crate) const SECRETS_BEFORE_FORMAT_8_MAX: usize = 1800;
+
 /// Everything that the controller stores in the gogate cluster.
 #[derive(Default, PartialEq)]
 pub struct Part {

@@ -14,8 +14,8 @@ use gogate_config::spec::{DocumentSpec, PolicySpec, RouteSpec};
 use super::{
     names::{namespace_of_entry, short_hash},
     output::{OwnedRoute, Part},
-    rejections::match_same_requests,
     unused_entries::remove_routes,
+    values::match_same_requests,
 };
 use crate::resources::ObjectId;
 

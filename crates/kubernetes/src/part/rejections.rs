@@ -7,7 +7,10 @@ use std::{
 
 use gogate_config::spec::{DocumentSpec, RouteSpec, ServiceSpec};
 
-use super::{active::ActiveDocument, output::Part, postponed_routes::PostponedRoutes, regex_limit};
+use super::{
+    active::ActiveDocument, output::Part, postponed_routes::PostponedRoutes, regex_limit,
+    values::match_same_requests,
+};
 use crate::resources::{
     ObjectId,
     object::{Object, Owner},
@@ -82,10 +85,6 @@ fn host_and_path(route: &RouteSpec) -> HostAndPath {
             conditions.path.as_ref().or(conditions.path_prefix.as_ref()).or(conditions.path_regex.as_ref());
         [conditions.host.clone(), path.cloned()]
     })
-}
-
-pub(super) fn match_same_requests(one: &RouteSpec, other: &RouteSpec) -> bool {
-    one.listeners == other.listeners && one.r#match == other.r#match
 }
 
 pub(super) fn new_revision() -> u64 {

@@ -7,7 +7,7 @@ use std::{
 
 use hashbrown::{HashTable, hash_table::Entry};
 
-use super::{output::OwnedRoute, rejections::match_same_requests};
+use super::{output::OwnedRoute, values::match_same_requests};
 
 /// The keys are random, so that no tenant can choose routes whose hashes collide.
 static MATCH_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);

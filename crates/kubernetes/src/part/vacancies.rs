@@ -9,9 +9,8 @@ use std::{
 };
 
 use super::{
-    limits::SECRETS_MAX,
     names::{label_prefix_of, namespace_of_entry, short_hash},
-    output::Part,
+    output::{Part, SECRETS_MAX},
     sources::record_of,
 };
 use crate::resources::{Kind, ObjectId, QualifiedName, Snapshot, object::Owner};
@@ -132,8 +131,8 @@ impl SecretHistory {
         }
     }
 
-    /// Saves in `part` the latest vacancies of the objects that still exist. The other vacancies of a namespace follow while that
-    /// namespace refers to a missing Secret or ConfigMap.
+    /// Saves in `part` the latest vacancies of the objects that still exist. The other vacancies of a namespace are saved only while
+    /// that namespace refers to a missing Secret or ConfigMap.
     pub fn save_in(&self, part: &mut Part, snapshot: &Snapshot) {
         let vacancies = self.vacancies_beside(part);
         let (of_objects, others): (Vec<_>, Vec<_>) = vacancies.0.iter().rev().partition(

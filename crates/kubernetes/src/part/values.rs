@@ -63,6 +63,10 @@ pub(crate) fn path_prefix(prefix: &str) -> Result<MatchSpec, String> {
     })
 }
 
+pub(super) fn match_same_requests(one: &RouteSpec, other: &RouteSpec) -> bool {
+    one.listeners == other.listeners && one.r#match == other.r#match
+}
+
 /// Returns whether every request that meets the conditions of `narrow` also meets those of `wide`. Hosts and paths are not compared.
 pub(crate) fn covers_conditions(wide: &MatchSpec, narrow: &MatchSpec) -> bool {
     let is_subset =
