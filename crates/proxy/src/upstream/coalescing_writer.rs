@@ -73,6 +73,11 @@ impl CoalescingWriter {
         self.0.unreported_read.take()
     }
 
+    /// Returns whether written bytes wait for [`Self::poll_flush_buffered`].
+    pub(crate) fn has_buffered_bytes(&self) -> bool {
+        !self.0.buffered.borrow().bytes.is_empty()
+    }
+
     /// Writes the buffered bytes to the socket, and resets the count for [`READ_BYTES_PER_POLL`].
     pub(crate) fn poll_flush_buffered(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.0.read.set(0);

@@ -69,7 +69,7 @@ pub(crate) struct Http2Session {
     opened_at: Instant,
     idle_since: Cell<Instant>,
     /// The number of request bodies that wait for the endpoint's flow-control windows.
-    blocked_bodies: Cell<usize>,
+    blocked_bodies: Rc<Cell<usize>>,
     /// While `blocked_bodies` is above 0, the time at which a request body last advanced.
     blocked_since: Cell<Instant>,
     /// Whether the connection accepts no new requests.
@@ -153,12 +153,13 @@ impl Http2Session {
         });
         let (requests, connection) = greeted.await?;
         let is_over = Rc::new(Cell::new(false));
-        let bodies = Rc::default();
+        let (bodies, blocked_bodies) = (Rc::default(), Rc::default());
         // Run the connection's I/O in a background task, which is aborted when the session is dropped.
         let drive = drive_connection(
             connection,
             wire.clone(),
             Rc::clone(&bodies),
+            Rc::clone(&blocked_bodies),
             Rc::clone(&is_over),
             settings_guard(),
         );
@@ -171,7 +172,7 @@ impl Http2Session {
             carried: Cell::new(0),
             opened_at: Instant::now(),
             idle_since: Cell::new(Instant::now()),
-            blocked_bodies: Cell::new(0),
+            blocked_bodies,
             blocked_since: Cell::new(Instant::now()),
             is_over,
             driver,
@@ -280,10 +281,12 @@ async fn drive_connection<T>(
     mut connection: Connection<CoalescingWriter, Bytes>,
     wire: CoalescingWriter,
     bodies: Rc<RefCell<ResponseBodies>>,
+    blocked_bodies: Rc<Cell<usize>>,
     is_over: Rc<Cell<bool>>,
     settings_guard: T,
 ) {
     let mut settings_guard = Some((settings_guard, Box::pin(tokio::time::sleep(SETTINGS_TIMEOUT))));
+    let mut is_flush_deferred = false;
     poll_fn(|cx| {
         // Compact before reading, because requests with a fast client have taken the previous frames by now.
         bodies.borrow_mut().compact(wire.take_read_bytes());
@@ -296,6 +299,14 @@ async fn drive_connection<T>(
                 }
                 settings_guard = None;
             }
+        }
+        // `h2` grants a stream its window only when it has encoded the request's head. Let the waiting requests add their
+        // bodies before the flush, because each gRPC call would otherwise take two packets.
+        is_flush_deferred =
+            !is_flush_deferred && ended.is_pending() && blocked_bodies.get() > 0 && wire.has_buffered_bytes();
+        if is_flush_deferred {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
         match wire.poll_flush_buffered(cx) {
             Poll::Ready(Err(_)) => Poll::Ready(()),
@@ -544,111 +555,4 @@ fn coalesce_chunks(
 }
 
 #[cfg(test)]
-mod tests {
-    use h2::server::SendResponse;
-    use http::Response;
-    use http_body::Frame;
-    use tokio::{
-        net::{TcpListener, TcpStream},
-        task::{LocalSet, spawn_local},
-    };
-
-    use super::*;
-
-    /// Connects to an endpoint that answers every request with `respond`, and keeps the returned stream open.
-    async fn connect(
-        respond: impl Fn(SendResponse<Bytes>) -> SendStream<Bytes> + 'static,
-    ) -> Rc<Http2Session> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        spawn_local(async move {
-            let mut endpoint = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
-            let mut streams = Vec::new();
-            while let Some(Ok((_request, responder))) = endpoint.accept().await {
-                streams.push(respond(responder));
-            }
-        });
-        Http2Session::open(Io::Tcp(tcp), || ()).await.unwrap()
-    }
-
-    /// Sends a request, and reads the head of its response.
-    async fn request(session: &Rc<Http2Session>, method: Method) -> Http2Stream {
-        let mut stream = session.reserve_stream();
-        let request = Request::builder().method(method).uri("http://app/").body(()).unwrap();
-        stream.begin(&request, RequestBody::None, false);
-        let head = poll_fn(|cx| stream.poll_part(cx)).await;
-        assert!(matches!(head, Ok(Some(ResponsePart::Head(_)))));
-        stream
-    }
-
-    async fn read_frames(mut stream: Http2Stream) -> Vec<Frame<Bytes>> {
-        let mut frames = Vec::new();
-        while let Some(ResponsePart::Body(frame)) = poll_fn(|cx| stream.poll_part(cx)).await.unwrap() {
-            frames.push(frame);
-        }
-        frames
-    }
-
-    /// Returns the bytes that a request has reserved while it forwards the first `sent_bytes` of the body, and while it waits for more.
-    async fn reserved_bytes(method: Method, length: Option<u64>, sent_bytes: usize) -> [usize; 2] {
-        let session = connect(move |mut responder| {
-            let mut head = Response::new(());
-            head.headers_mut().extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
-            let mut body = responder.send_response(head, false).unwrap();
-            if sent_bytes > 0 {
-                body.send_data(vec![0; sent_bytes].into(), false).unwrap();
-            }
-            body
-        });
-        let mut stream = request(&session.await, method).await;
-        if sent_bytes > 0 {
-            poll_fn(|cx| stream.poll_part(cx)).await.unwrap();
-        }
-        let forwarding = stream.memory.bytes();
-        let _ = stream.poll_part(&mut Context::from_waker(Waker::noop()));
-        [forwarding, stream.memory.bytes()]
-    }
-
-    #[tokio::test]
-    async fn small_frames_that_wait_for_a_client_are_merged_in_order() {
-        let sizes = [vec![1; 2_000], vec![10_000], vec![5; 2_000]].concat();
-        let chunks: Vec<_> =
-            sizes.iter().enumerate().map(|(number, size)| vec![number as u8; *size]).collect();
-        let expected = chunks.concat();
-        let test = async {
-            let session = connect(move |mut responder| {
-                let mut body = responder.send_response(Response::new(()), false).unwrap();
-                for chunk in &chunks {
-                    body.send_data(chunk.clone().into(), false).unwrap();
-                }
-                body.send_trailers(HeaderMap::from_iter([(header::AGE, 1.into())])).unwrap();
-                body
-            })
-            .await;
-            let paused = request(&session, Method::GET).await;
-            // Read two more responses, so that all frames of the paused response have arrived and have been merged.
-            for _ in 0..2 {
-                read_frames(request(&session, Method::GET).await).await;
-            }
-            let frames = read_frames(paused).await;
-            assert!(frames.len() < 10, "{} frames", frames.len());
-            assert!(frames.iter().filter_map(Frame::data_ref).flatten().eq(&expected));
-            assert!(frames.last().unwrap().is_trailers());
-        };
-        LocalSet::new().run_until(test).await;
-    }
-
-    #[tokio::test]
-    async fn a_response_is_reserved_while_it_waits_for_the_client_but_not_for_the_endpoint() {
-        let test = async {
-            let window = with_read_buffer_overhead(stream_window_bytes() as usize);
-            assert_eq!(reserved_bytes(Method::GET, Some(1 << 30), 0).await, [window, 0]);
-            assert_eq!(reserved_bytes(Method::GET, Some(1 << 30), 16_000).await, [window, 0]);
-            assert_eq!(reserved_bytes(Method::GET, None, 2_000).await, [window, 0]);
-            assert_eq!(reserved_bytes(Method::GET, Some(100), 0).await, [0, 0]);
-            assert_eq!(reserved_bytes(Method::GET, None, 0).await, [0, 0]);
-            assert_eq!(reserved_bytes(Method::HEAD, Some(1 << 30), 0).await, [0, 0]);
-        };
-        LocalSet::new().run_until(test).await;
-    }
-}
+mod tests;
