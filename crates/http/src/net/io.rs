@@ -73,7 +73,7 @@ impl Io {
         }
     }
 
-    /// Sends the TLS `close_notify` alert. Does nothing on plain TCP.
+    /// Sends the TLS `close_notify` alert and shuts down the write half. Does nothing on plain TCP.
     pub fn send_close_notify(&self) {
         if let Self::Tls(stream) = self {
             stream.send_close_notify();

@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::BufMut;
+use rustix::net::{Shutdown, shutdown, sockopt::set_tcp_cork};
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{Connection, ProtocolVersion};
 
@@ -180,11 +181,14 @@ impl TlsStream {
         self.made_progress.take()
     }
 
-    /// Sends `close_notify`, if that is possible without blocking.
+    /// Sends `close_notify`, if that is possible without blocking, and shuts down the write half.
     pub fn send_close_notify(&self) {
         let mut session = self.session.borrow_mut();
         session.send_close_notify();
+        // The cork makes the alert and the FIN share a packet. Errors are ignored, because they mean that the peer has left.
+        let _ = set_tcp_cork(&self.tcp, true);
         while session.wants_write() && matches!(session.write_tls(&mut SocketAdapter(self)), Ok(1..)) {}
+        let _ = shutdown(&self.tcp, Shutdown::Write);
     }
 
     /// Reads the socket once and decrypts into `buffer` incrementally, so that rustls buffers little more
