@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import hmac
+import itertools
 import json
 import queue
 import socket
@@ -21,11 +22,12 @@ WEBSOCKET = {
     "sec-websocket-key": "dGhlIHNhbXBsZSBub25jZQ==",
     "sec-websocket-version": "13",
 }
+DOWNLOAD_BYTES = 64 << 30
 BANS = [{"network": "203.0.113.0/24"}, {"consumer": "acme"}, {"subject": "ann"}, {"jwt_id": "token of ann"}]
 
 
 class Handler(ServiceHandler):
-    """Adds paths that return the request's headers, an endless event stream, and no response at all."""
+    """Adds paths that return the request's headers, an endless event stream, a large download, and no response at all."""
 
     def do_GET(self):
         if self.path.endswith("/headers"):
@@ -33,6 +35,11 @@ class Handler(ServiceHandler):
         elif self.path == "/events":
             self.wfile.write(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")
             self.stall()
+        elif self.path == "/download":
+            self.wfile.write(f"HTTP/1.1 200 OK\r\ncontent-length: {DOWNLOAD_BYTES}\r\n\r\n".encode())
+            self.close_connection = True
+            with contextlib.suppress(ConnectionError):
+                self.wfile.writelines(itertools.repeat(bytes(1 << 20), DOWNLOAD_BYTES >> 20))
         elif self.path == "/poll":
             self.server.polls.put(None)
             self.stall()
@@ -160,6 +167,12 @@ def test_a_ban_ends_the_streams_of_its_client_only(site, cleanup, connect, ban):
         shared.round_trip()
         assert bystander.reset is None
     assert site.get("/", ANN).status_code == 200
+
+
+def test_a_ban_ends_a_download(site, cleanup):
+    download = open_stream(cleanup, site.port, "/download", ANN)
+    with site.banned({"subject": "ann"}):
+        assert sum(map(len, iter(lambda: download.recv(1 << 16), b""))) < DOWNLOAD_BYTES
 
 
 @pytest.mark.parametrize(

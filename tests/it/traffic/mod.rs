@@ -6,6 +6,7 @@ mod hostile;
 mod http1;
 pub(crate) mod http2;
 pub(crate) mod http3;
+mod large_responses;
 mod lifecycle;
 pub(crate) mod protocols;
 mod proxy_protocol;

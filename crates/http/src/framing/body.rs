@@ -129,6 +129,13 @@ impl BodyReader {
         Ok(())
     }
 
+    /// Accounts for `count` bytes of a body with a length that the caller has forwarded without parsing them.
+    pub(super) fn skip_data(&mut self, count: u64) {
+        if let RemainingBody::Length(left) = self.body.left {
+            self.start_body(RemainingBody::from_content_length(left.saturating_sub(count)));
+        }
+    }
+
     /// Handles EOF, which completes the body only if it has neither a length nor chunked encoding.
     pub(super) fn handle_eof(&mut self) {
         self.open &= self.body.left != RemainingBody::UntilClose;

@@ -130,6 +130,13 @@ impl ResponseFraming {
         }
     }
 
+    /// Accounts for `count` body bytes that the caller has forwarded without parsing them. `count` must not exceed
+    /// [`Self::data_left`].
+    pub fn skip_data(&mut self, count: u64) {
+        self.body.skip_data(count);
+        self.finish_if_body_ended();
+    }
+
     /// Handles EOF, and returns whether the response is complete.
     pub fn handle_eof(&mut self) -> bool {
         self.body.handle_eof();

@@ -29,7 +29,7 @@ pub enum Kind {
     Connections,
     /// The kernel's state of sockets, pipes and open files.
     Sockets,
-    /// The data of TCP streams that waits in the kernel's pipes.
+    /// The data of TCP streams and HTTP bodies that waits in the kernel's pipes.
     Pipes,
     /// The state of requests in flight.
     Requests,

@@ -3,6 +3,7 @@
 //! [`io::Io`] hides whether a connection is encrypted. Buffers, timers and counters are borrowed from the worker, so that
 //! an idle connection holds little memory.
 
+pub mod body_pipe;
 pub mod dual_stack;
 pub mod file_body;
 pub mod io;

@@ -28,7 +28,7 @@ use crate::{
     worker::{
         Worker,
         buffers::ByteSource,
-        copying::{COPY_BUFFER_BYTES, Pipe, RelayBuffers},
+        copying::{COPY_BUFFER_BYTES, PIPE_CAPACITY_BYTES, Pipe, RelayBuffers},
         deadline::{Deadline, WaitTimer},
         error::ProxyError,
         listener_state::ListenerState,
@@ -458,7 +458,7 @@ impl RelayDirection {
                 self.copies_only = true;
                 return Poll::Ready(Ok(CopyOutcome::Again));
             };
-            match pipe.splice_from_socket(from) {
+            match pipe.splice_from_socket(from, PIPE_CAPACITY_BYTES) {
                 Ok(0) => {
                     copying.return_pipe_to_pool(pipe);
                     return Poll::Ready(Ok(CopyOutcome::End));

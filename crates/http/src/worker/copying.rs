@@ -1,9 +1,9 @@
-//! The copy buffer and splice pipes that a worker's TCP relays share.
+//! The copy buffer and splice pipes that a worker's TCP relays and spliced bodies share.
 //!
 //! Neither the buffer nor a pooled pipe carries data from one use to the next.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     io::{self, ErrorKind},
     os::fd::OwnedFd,
     task::{Context, Poll, ready},
@@ -23,7 +23,7 @@ use crate::{
 /// The size of the shared copy buffer.
 pub(crate) const COPY_BUFFER_BYTES: usize = 16 << 10;
 /// The pipe capacity to request from the kernel.
-const PIPE_CAPACITY_BYTES: usize = 256 << 10;
+pub(crate) const PIPE_CAPACITY_BYTES: usize = 256 << 10;
 /// Maximum number of idle pipes per worker. Each pipe uses two file descriptors.
 const IDLE_PIPES_MAX: usize = 16;
 const SPLICE_FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
@@ -33,6 +33,8 @@ const SPLICE_FLAGS: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE)
 pub(crate) struct RelayBuffers {
     pub(crate) buffer: RefCell<Box<[u8]>>,
     pipes: RefCell<Vec<Pipe>>,
+    /// The number of pipes that HTTP bodies are using.
+    pub(crate) spliced_bodies: Cell<usize>,
 }
 
 #[derive(Debug)]
@@ -50,7 +52,7 @@ impl Pipe {
     fn open() -> io::Result<Self> {
         let used = UsedDescriptors::new(2);
         if Descriptors::are_scarce() || Relief::Shrink.is_needed() {
-            // Open no pipe while descriptors or memory are scarce. The TCP relay then copies through a buffer
+            // Open no pipe while descriptors or memory are scarce. The caller then copies through a buffer
             // instead of using splice(2).
             return Err(ErrorKind::QuotaExceeded.into());
         }
@@ -60,11 +62,11 @@ impl Pipe {
         Ok(Self { read, write, buffered: 0, memory: Reservation::empty(Kind::Pipes), _used: used })
     }
 
-    /// Moves the bytes that a socket has received into the pipe, and returns their number. The caller must
+    /// Moves up to `bytes_max` bytes that a socket has received into the pipe, and returns their number. The caller must
     /// call [`Self::poll_splice_to_socket`] before it yields, so that the remaining bytes are reserved.
-    pub(crate) fn splice_from_socket(&mut self, from: &TcpStream) -> io::Result<usize> {
+    pub(crate) fn splice_from_socket(&mut self, from: &TcpStream, bytes_max: usize) -> io::Result<usize> {
         let moved = from.try_io(Interest::READABLE, || {
-            Ok(splice(from, None, &self.write, None, PIPE_CAPACITY_BYTES, SPLICE_FLAGS)?)
+            Ok(splice(from, None, &self.write, None, bytes_max, SPLICE_FLAGS)?)
         })?;
         self.buffered += moved;
         Ok(moved)
@@ -111,7 +113,11 @@ impl Reusable for Pipe {
 
 impl RelayBuffers {
     pub(crate) fn new() -> Self {
-        Self { buffer: RefCell::new(vec![0; COPY_BUFFER_BYTES].into()), pipes: RefCell::default() }
+        Self {
+            buffer: RefCell::new(vec![0; COPY_BUFFER_BYTES].into()),
+            pipes: RefCell::default(),
+            spliced_bodies: Cell::new(0),
+        }
     }
 
     /// Takes an empty pipe from the pool, or opens a new pipe.

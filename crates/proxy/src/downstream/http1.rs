@@ -20,6 +20,7 @@ use gogate_http::{
     head::headers::{self, ClientTls},
     memory::{pressure::Relief, spawn_connection},
     net::{
+        body_pipe::BodyPipe,
         io::Io,
         sending::{Framing, MessageWriter, write_field},
         socket::DisconnectWatch,
@@ -38,6 +39,7 @@ use crate::{
         linger::Linger,
         permit::Permit,
         sendfile::send_file_response,
+        splice::{SPLICED_BYTES_MIN, splice_response},
     },
     exchange::{
         actions::{
@@ -208,6 +210,16 @@ async fn handle_request(
     if body.as_sendable_file().is_some() && end != BodyDelimiter::Head && matches!(reader.io, Io::Tcp(_)) {
         drop(head);
         return match Box::pin(send_file_response(client, reader.io.tcp(), bytes, body)).await {
+            Some(()) => action_after_complete_response(reader, stays_open),
+            None => ActionAfterResponse::Close,
+        };
+    }
+    if matches!((end, &reader.io), (BodyDelimiter::Length(SPLICED_BYTES_MIN..), Io::Tcp(_)))
+        && body.is_spliceable()
+        && let Some(pipe) = BodyPipe::take(&client.worker)
+    {
+        drop(head);
+        return match Box::pin(splice_response(client, reader, bytes, body, pipe)).await {
             Some(()) => action_after_complete_response(reader, stays_open),
             None => ActionAfterResponse::Close,
         };

@@ -14,6 +14,7 @@ pub(super) mod ports;
 mod rapid_reset;
 mod request_stream;
 mod sendfile;
+mod splice;
 pub(super) mod tcp;
 pub(super) mod thread;
 pub(super) mod tls;

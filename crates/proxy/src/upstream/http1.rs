@@ -23,6 +23,7 @@ use gogate_http::{
     },
     memory::{Kind, Reservation},
     net::{
+        body_pipe::BodyPipe,
         io::Io,
         sending::{MessageWriter, SendError},
     },
@@ -194,6 +195,23 @@ impl Http1Connection {
                 }
             }
         }
+    }
+
+    /// Returns whether the response body can be forwarded without decrypting or parsing it.
+    pub(crate) fn is_spliceable(&self) -> bool {
+        matches!(self.io, Io::Tcp(_)) && self.data_left().is_some()
+    }
+
+    /// Moves body bytes from the socket into `pipe`, and returns their number. If it returns 0, the caller must continue with
+    /// [`Self::poll_part`], which also returns buffered bytes, sends the rest of the request, and reports errors.
+    pub(crate) fn splice_into(&mut self, cx: &mut Context<'_>, pipe: &mut BodyPipe<'_>) -> usize {
+        let (Io::Tcp(tcp), Some(left @ 1..)) = (&self.io, self.data_left()) else { return 0 };
+        if !self.read.is_empty() || !self.request.is_done() {
+            return 0;
+        }
+        let moved = pipe.fill(cx, tcp, left);
+        self.responses.skip_data(moved as u64);
+        moved
     }
 
     /// Parses the next head or frame from the buffered input, trying the fast path first.

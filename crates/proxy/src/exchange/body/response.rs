@@ -14,7 +14,7 @@ use bytes::Bytes;
 use gogate_http::{
     framing::{field_lines::FieldLines, local_body::LocalBody, response::ResponsePart},
     head::{grpc, headers},
-    net::file_body::FileBody,
+    net::{body_pipe::BodyPipe, file_body::FileBody},
     worker::{
         deadline::{TimeLimit, WaitTimer},
         error::ProxyError,
@@ -42,6 +42,7 @@ use crate::{
     policy::ResponsePolicies,
     spool::SpooledResponse,
     upstream::{
+        connection::Connection,
         outcome::{Outcome, Status},
         outgoing::ResponseError,
     },
@@ -217,6 +218,40 @@ impl ResponseBody {
             }
             _ => None,
         }
+    }
+
+    /// Returns whether the body passes unchanged from an unencrypted HTTP/1 connection, so that [`Self::splice_into`] can move it.
+    pub(crate) fn is_spliceable(&mut self) -> bool {
+        let BodySource::Endpoint { exchange: Some(exchange), .. } = &mut self.content else { return false };
+        let is_unchanged = self.filters.is_empty() && self.web.is_none() && !self.is_grpc;
+        is_unchanged
+            && !self.client.spools_response.get()
+            && matches!(exchange.pooled.connection(), Some(Connection::Http1(connection)) if connection.is_spliceable())
+    }
+
+    /// Moves the next bytes of a spliceable body into `pipe`, and counts them. Returns `false` if no bytes were moved. The caller
+    /// must then poll the body.
+    pub(crate) fn splice_into(&mut self, cx: &mut Context<'_>, pipe: &mut BodyPipe<'_>) -> bool {
+        if self.client.is_newly_banned() {
+            self.end_for_ban();
+        }
+        let BodySource::Endpoint { exchange: Some(exchange), wait, .. } = &mut self.content else {
+            return false;
+        };
+        let Some(Connection::Http1(connection)) = exchange.pooled.connection() else { return false };
+        let moved = connection.splice_into(cx, pipe);
+        if moved == 0 {
+            return false;
+        }
+        wait.restart();
+        if connection.has_ended() {
+            self.finish_upstream_exchange(false);
+        }
+        if let Some(record) = &mut self.record {
+            record.end_body_wait();
+            record.add_sent_bytes(moved);
+        }
+        true
     }
 
     /// Returns how long the client may go without reading any of the body.
