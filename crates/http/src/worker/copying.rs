@@ -128,7 +128,12 @@ impl RelayBuffers {
         }
     }
 
-    /// Keeps a pipe for another relay, or closes the pipe if it is not empty.
+    /// Closes the pooled pipes.
+    pub(crate) fn close_idle_pipes(&self) {
+        self.pipes.borrow_mut().clear();
+    }
+
+    /// Keeps a pipe for another transfer, or closes the pipe if it is not empty.
     pub(crate) fn return_pipe_to_pool(&self, pipe: Pipe) {
         let mut pipes = self.pipes.borrow_mut();
         if pipes.len() < IDLE_PIPES_MAX && pipe.is_reusable() {

@@ -122,6 +122,12 @@ impl Worker {
         self.cut.set(true);
     }
 
+    /// Closes the pipes that no transfer is using. Call this periodically, so that a burst of downloads does not occupy file
+    /// descriptors for good.
+    pub fn close_idle_pipes(&self) {
+        self.copying.close_idle_pipes();
+    }
+
     /// Returns a pseudo-random number (SplitMix64). It is suitable for ids, but not for secrets.
     pub fn random(&self) -> u64 {
         let state = self.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);

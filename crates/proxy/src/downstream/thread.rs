@@ -431,6 +431,7 @@ impl WorkerThread {
         };
         self.server.worker.metrics.sweep(now);
         self.server.files.sweep(now);
+        self.server.worker.close_idle_pipes();
         for upstream in self.server.view().upstreams.iter() {
             for pool in upstream.endpoints().iter().filter_map(|endpoint| endpoint.pool()) {
                 pool.sweep(&upstream.plan.service.pool, now, idle_time_max);
