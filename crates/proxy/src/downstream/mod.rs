@@ -10,6 +10,7 @@ mod large;
 mod linger;
 pub(super) mod listener;
 pub(super) mod permit;
+mod plain_write;
 pub(super) mod ports;
 mod rapid_reset;
 mod request_stream;

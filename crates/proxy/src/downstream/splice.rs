@@ -6,17 +6,13 @@
 use std::{future::poll_fn, pin::Pin, rc::Rc, task::Poll};
 
 use bytes::Bytes;
-use gogate_http::{
-    net::{
-        body_pipe::BodyPipe,
-        socket::{self, DisconnectWatch},
-    },
-    worker::deadline::TimeLimit,
-};
+use gogate_http::net::{body_pipe::BodyPipe, socket::DisconnectWatch};
 use http_body::Body;
-use tokio::net::TcpStream;
 
-use crate::exchange::{body::response::ResponseBody, client::Client, input::reader::Reader};
+use crate::{
+    downstream::plain_write::write_all,
+    exchange::{body::response::ResponseBody, client::Client, input::reader::Reader},
+};
 
 /// A shorter body is copied, because most of it arrives with its head or in one more read.
 pub(super) const SPLICED_BYTES_MIN: u64 = 192 << 10;
@@ -34,7 +30,8 @@ pub(super) async fn splice_response(
     while !body.is_end_stream() {
         // The chunk is empty if the next bytes are in the pipe, or if only the head can be sent so far.
         let chunk = poll_fn(|cx| {
-            if body.splice_into(cx, &mut pipe) {
+            // The pipe stays empty until the head is written, because only `poll_write` counts its bytes against the memory limit.
+            if head.is_none() && body.splice_into(cx, &mut pipe) {
                 return Poll::Ready(Some(Bytes::new()));
             }
             match Pin::new(&mut *body).poll_frame(cx) {
@@ -46,28 +43,12 @@ pub(super) async fn splice_response(
         })
         .await?;
         if let Some(head) = head.take() {
-            write_all(client, tcp, &head, !chunk.is_empty() || !pipe.is_empty(), timeout).await?;
+            write_all(client, tcp, &head, !chunk.is_empty(), timeout).await?;
         }
         write_all(client, tcp, &chunk, false, timeout).await?;
         while !pipe.is_empty() {
             client.deadline.run_with_timeout(timeout, poll_fn(|cx| pipe.poll_write(cx, tcp))).await?.ok()?;
         }
-    }
-    Some(())
-}
-
-/// With `is_corked`, the kernel sends `bytes` in one packet with what the caller writes next.
-async fn write_all(
-    client: &Client,
-    tcp: &TcpStream,
-    mut bytes: &[u8],
-    is_corked: bool,
-    timeout: TimeLimit,
-) -> Option<()> {
-    let poll_write = if is_corked { socket::poll_write_corked } else { socket::poll_write };
-    while !bytes.is_empty() {
-        let write = poll_fn(|cx| poll_write(tcp, cx, bytes));
-        bytes = &bytes[client.deadline.run_with_timeout(timeout, write).await?.ok()?..];
     }
     Some(())
 }

@@ -197,9 +197,8 @@ impl Http1Connection {
         }
     }
 
-    /// Returns whether the response body can be forwarded without decrypting or parsing it.
-    pub(crate) fn is_spliceable(&self) -> bool {
-        matches!(self.io, Io::Tcp(_)) && self.data_left().is_some()
+    pub(crate) fn is_encrypted(&self) -> bool {
+        matches!(self.io, Io::Tls(_))
     }
 
     /// Moves body bytes from the socket into `pipe`, and returns their number. If it returns 0, the caller must continue with

@@ -222,11 +222,12 @@ impl ResponseBody {
 
     /// Returns whether the body passes unchanged from an unencrypted HTTP/1 connection, so that [`Self::splice_into`] can move it.
     pub(crate) fn is_spliceable(&mut self) -> bool {
+        // A body that a filter changes has no known length.
+        if self.sent_length().is_none() || self.is_grpc || self.client.spools_response.get() {
+            return false;
+        }
         let BodySource::Endpoint { exchange: Some(exchange), .. } = &mut self.content else { return false };
-        let is_unchanged = self.filters.is_empty() && self.web.is_none() && !self.is_grpc;
-        is_unchanged
-            && !self.client.spools_response.get()
-            && matches!(exchange.pooled.connection(), Some(Connection::Http1(connection)) if connection.is_spliceable())
+        matches!(exchange.pooled.connection(), Some(Connection::Http1(connection)) if !connection.is_encrypted())
     }
 
     /// Moves the next bytes of a spliceable body into `pipe`, and counts them. Returns `false` if no bytes were moved. The caller
