@@ -28,6 +28,8 @@ TIMEOUT_S = 10
 
 TLS_CONTEXT = ssl.create_default_context()
 TLS_CONTEXT.check_hostname, TLS_CONTEXT.verify_mode = False, ssl.CERT_NONE
+# A machine's OpenSSL configuration may prefer P-384, with which the visitors would spend most of their time on handshakes.
+TLS_CONTEXT.set_ecdh_curve("prime256v1")
 PICTURE_NUMBERS = itertools.count()
 
 
