@@ -152,7 +152,8 @@ fn every_module_has_a_doc_comment() {
 
 #[test]
 fn markdown_links_resolve_to_files_and_headings() {
-    let link = Regex::new(r"\]\(([^)\s:]+)\)").unwrap();
+    // A colon marks an external link only if it comes before the first slash.
+    let link = Regex::new(r"\]\(([^)\s:/]*(?:/[^)\s]*)?)\)").unwrap();
     let mut broken = Vec::new();
     let folders = [
         "",
