@@ -163,6 +163,13 @@ impl SimulationPlan {
         Self { side_operations: Vec::new(), recovers: false, ..Self::from_seed(seed) }
     }
 
+    /// Returns whether the log's size or an operator can make a node write a snapshot, in addition to the periodic ones.
+    pub fn forces_snapshots(&self) -> bool {
+        self.snapshot_bytes.is_some()
+            || self.operations.contains(&Operation::Snapshot)
+            || self.side_operations.contains(&SideOperation::Snapshot)
+    }
+
     pub fn from_seed(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let millis = Duration::from_millis;

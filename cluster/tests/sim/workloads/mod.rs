@@ -19,6 +19,7 @@ mod replicas;
 mod rollouts;
 mod scripts;
 mod site_contents;
+mod snapshot_transfers;
 mod tokens;
 mod workload;
 mod writes;
@@ -31,6 +32,7 @@ use self::{
     lifecycles::LifecycleWorkload, log_size::LogSizeChecker, participation::RaftParticipationChecker,
     progress::WriteProgressChecker, releases::ReleaseWorkload, replays::ReplayChecker,
     replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload, site_contents::SiteContentsWorkload,
+    snapshot_transfers::SnapshotTransferChecker,
 };
 pub use self::{
     workload::{Client, InvariantExemptions, SimulationView, Workload},
@@ -62,6 +64,9 @@ impl Workloads {
         ];
         if let Some(step_bytes) = plan.snapshot_bytes {
             all.push(Rc::new(LogSizeChecker::new(step_bytes)));
+        }
+        if !plan.forces_snapshots() {
+            all.push(Rc::new(SnapshotTransferChecker::default()));
         }
         for feature in &plan.features {
             let lifecycles = |script| Rc::new(LifecycleWorkload::new(*feature, script));

@@ -31,7 +31,7 @@ fn state_checksum(cluster: &Cluster) -> u32 {
 }
 
 /// Returns the log index and the encoded state of a snapshot file, whose layout `storage::snapshot` describes.
-fn parse_snapshot(mut file: &[u8]) -> (u64, &[u8]) {
+pub(super) fn parse_snapshot(mut file: &[u8]) -> (u64, &[u8]) {
     file.advance(b"gogatesn".len() + 1);
     let (index, metadata_bytes, state_bytes) = (file.get_u64_le(), file.get_u32_le(), file.get_u64_le());
     (index, &file[metadata_bytes as usize..][..state_bytes as usize])
