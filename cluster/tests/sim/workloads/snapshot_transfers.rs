@@ -1,7 +1,8 @@
 //! Checks that a leader takes no periodic snapshot just after it has sent one, because that would purge the entries that the
 //! receiver needs next.
 //!
-//! Without that pause, a node fails to catch up only if each transfer is slow for a long time, which almost no run achieves.
+//! The final check that the cluster settles rarely notices a missing pause, because a node stays behind only while every
+//! transfer is slow.
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Range, time::Duration};
 
@@ -22,7 +23,8 @@ use crate::{
 /// The time within which a healthy leader learns that its snapshot is installed, and finishes a snapshot that it has begun.
 const REACTION_TIME: Duration = Duration::from_secs(2);
 
-/// The time after an installation during which the leader writes no snapshot. The leader itself waits for 10 s.
+/// The period after a node has installed a snapshot in which the leader must not write another snapshot. It ends before the
+/// leader's own pause of 10 s, to leave a margin.
 const PAUSE: Range<Duration> = REACTION_TIME..Duration::from_secs(8);
 
 /// The checker is valid only for runs in which neither the log's size nor an operator forces a snapshot.
@@ -37,8 +39,10 @@ pub struct SnapshotTransferChecker {
 struct LogHistory {
     /// The highest index that the machine has appended or installed, or `None` before its first append.
     highest_index: Option<u64>,
+    /// When the machine last installed a snapshot that it had received from a leader.
     installed_at: Option<Duration>,
-    /// When the machine's vote or membership last changed, which cancels the transfers that it leads.
+    /// When the machine last stored a Raft vote or a membership entry. A leader may cancel its snapshot transfers at that moment,
+    /// and then never learns that a receiver has installed the snapshot.
     reconfigured_at: Duration,
 }
 
